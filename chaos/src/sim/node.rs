@@ -27,6 +27,9 @@ use super::profile::{DISK_BYTES, DiskSpeed, Sizes};
 use super::trace::Trace;
 use super::wire::{EndOf, Host, Wire};
 
+/// How long all members must support a feature level before it rises. It stands for the day of production.
+pub const LEVEL_WAIT: std::time::Duration = std::time::Duration::from_secs(20);
+
 /// How a process is ended from outside.
 #[derive(Debug, Clone, Copy)]
 pub enum End {
@@ -156,9 +159,9 @@ impl SimNode {
         self.speed.lock().1 = speed;
     }
 
-    /// From its next start on, the node supports one feature level more than this build does.
+    /// From its next start on, the node supports one feature level more.
     pub fn upgrade(&self) {
-        self.state.lock().level = LEVEL + 1;
+        self.state.lock().level += 1;
     }
 
     /// Sets whether the server should run. If so, it is restarted whenever it exits.
@@ -233,6 +236,7 @@ impl SimNode {
                 move || at + started.elapsed().as_millis() as u64
             }),
             level,
+            level_wait: LEVEL_WAIT,
         };
         let fatal_error = FatalError::default();
         let started = Server::start(self.config.clone(), env, Arc::new(net), fatal_error.clone()).await;

@@ -70,7 +70,7 @@ pub enum Scenario {
     FaultsInRepair,
     /// A journal's state machine stops at an entry whose feature level is too high for every node.
     AboveLevel,
-    /// The nodes are upgraded one after the other, and the feature level rises once the last node is upgraded.
+    /// The nodes are upgraded one after the other, twice. The feature level rises after a wait, and then by command.
     Upgrade,
     /// Disks of nodes and adapters are lost, and the operator makes mistakes during the recovery.
     Disasters,
@@ -593,25 +593,25 @@ async fn above_level(cluster: &mut TestCluster) -> anyhow::Result<()> {
 }
 
 async fn upgrade(cluster: &mut TestCluster) -> anyhow::Result<()> {
-    let nodes = cluster.operator.used();
+    let (nodes, admin, wait) = (cluster.operator.used(), cluster.operator.admin(), super::node::LEVEL_WAIT);
     let level = |host: Host| Some(cluster.world.node(host).server()?.groups()?.with_catalogue(|it| it.level));
-    for host in &nodes {
-        ensure!(
-            nodes.iter().filter_map(|host| level(*host)).all(|level| level == LEVEL),
-            "the feature level rose before {host} was upgraded"
-        );
-        let node = cluster.world.node(*host);
-        let starts = node.starts();
-        node.upgrade();
-        node.end(End::Kill, "an upgrade");
-        eventually("the node starts again", || node.starts() > starts && level(*host).is_some()).await?;
-        if host != &nodes[nodes.len() - 1] {
-            // Give the level time to rise too early, so that the check at the top of the loop would notice. Nodes
-            // exchange their levels twice a second, so three seconds are enough.
-            sleep(ms(3000)).await;
+    for (next, by_command) in [(LEVEL + 1, false), (LEVEL + 2, true)] {
+        for host in &nodes {
+            ensure!(admin.raise_level(next).await.is_err(), "the command raised the level before {host} was upgraded");
+            let node = cluster.world.node(*host);
+            let starts = node.starts();
+            node.upgrade();
+            node.end(End::Kill, "an upgrade");
+            eventually("the node starts again", || node.starts() > starts && level(*host).is_some()).await?;
+            // Give the level time to rise too early.
+            sleep(if Some(host) == nodes.last() || by_command { wait / 2 } else { wait * 3 / 2 }).await;
+            ensure!(nodes.iter().all(|host| level(*host) < Some(next)), "the level rose after the upgrade of {host}");
         }
+        if by_command {
+            ensure!(admin.raise_level(next).await? == next && nodes.iter().any(|host| level(*host) == Some(next)));
+        }
+        eventually("the level rises", || nodes.iter().all(|host| level(*host) == Some(next))).await?;
     }
-    eventually("the level rises", || nodes.iter().all(|host| level(*host) == Some(LEVEL + 1))).await?;
     cluster.recovers().await
 }
 

@@ -74,7 +74,7 @@ fn a_repair_survives_read_errors_and_bit_flips() {
 }
 
 #[test]
-fn the_feature_level_rises_with_the_last_upgraded_node() {
+fn the_feature_level_rises_after_a_wait_or_by_command() {
     run_scenario("upgrade", 8);
 }
 

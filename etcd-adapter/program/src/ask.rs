@@ -12,7 +12,7 @@ use bytes::Bytes;
 use clap::Args;
 use futures::future::join_all;
 use http::header::{AUTHORIZATION, HOST};
-use http::{Request, StatusCode};
+use http::{Method, Request, StatusCode};
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper_util::rt::TokioIo;
 use journal_client::Tls;
@@ -80,15 +80,20 @@ impl Certificates {
 
     /// Fetches an HTTP page from an adapter.
     pub async fn page(&self, address: &str, path: &str, token: Option<&str>) -> anyhow::Result<String> {
+        self.send(Method::GET, address, path, token).await
+    }
+
+    /// Sends an HTTP request without a body, and returns the body of the response.
+    pub async fn send(&self, method: Method, address: &str, path: &str, token: Option<&str>) -> anyhow::Result<String> {
         let (bare, tls) = self.address(address)?;
         let asking = async {
             let stream = TcpStream::connect(bare).await?;
-            let Some(tls) = tls else { return get(stream, bare, path, token).await };
+            let Some(tls) = tls else { return exchange(stream, method, bare, path, token).await };
             let host = bare.rsplit_once(':').map_or(bare, |(host, _)| host).trim_matches(['[', ']']);
             let mut config = tls.client_config()?;
             config.alpn_protocols = vec![b"http/1.1".to_vec()];
             let stream = TlsConnector::from(Arc::new(config)).connect(tls.server_name_of(host)?, stream).await?;
-            get(stream, bare, path, token).await
+            exchange(stream, method, bare, path, token).await
         };
         timeout(TIMEOUT, asking).await.context("no answer")?
     }
@@ -112,15 +117,16 @@ pub async fn each<T>(
     Ok(())
 }
 
-async fn get(
+async fn exchange(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    method: Method,
     host: &str,
     path: &str,
     token: Option<&str>,
 ) -> anyhow::Result<String> {
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     tokio::spawn(connection);
-    let mut request = Request::get(path).header(HOST, host).body(Empty::<Bytes>::new())?;
+    let mut request = Request::builder().method(method).uri(path).header(HOST, host).body(Empty::<Bytes>::new())?;
     if let Some(token) = token {
         request.headers_mut().insert(AUTHORIZATION, token.parse()?);
     }

@@ -13,6 +13,7 @@ mod ask;
 mod capacity;
 mod flags;
 mod import;
+mod level;
 mod member;
 mod rescue;
 mod restore;
@@ -59,6 +60,8 @@ enum Command {
     Archive(archive::Command),
     /// Replay an archive with this release, and compare the result with the hashes that the adapters reported
     Rehearse(archive::Rehearse),
+    /// Raise the feature level now, instead of a day after an upgrade
+    RaiseLevel(level::Args),
     /// Show each partition's use, quota and write rate, or change the partition table
     Partitions(capacity::partitions::Args),
     /// List the tiers with the present use, change the tier, or check whether hardware holds one
@@ -114,6 +117,7 @@ fn start(command: Command) -> anyhow::Result<()> {
             Command::Restore(args) => restore::run(args).await,
             Command::Archive(command) => archive::run(command).await,
             Command::Rehearse(args) => archive::rehearse(args).await,
+            Command::RaiseLevel(args) => level::raise(args).await,
             Command::Partitions(args) => capacity::partitions::run(args).await,
             Command::Tier(args) => capacity::tier::run(args).await,
             Command::Usage(args) => usage::run(args).await,

@@ -110,6 +110,8 @@ pub struct Config {
     pub forget_after: Duration,
     /// The highest feature level that this adapter reports as supported. There is no flag for it.
     pub level: u32,
+    /// How long all members must support a level before it rises by itself. There is no flag for it.
+    pub level_wait: Duration,
     /// Budget for memory that the process holds on behalf of clients, in bytes.
     pub memory_bytes: usize,
     /// The socket on which the service manager waits for readiness (systemd's `NOTIFY_SOCKET`).
@@ -332,6 +334,7 @@ fn build(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> Result
         silence: SILENT_MAX,
         forget_after: FORGET_AFTER,
         level: etcd_state::command::LEVEL,
+        level_wait: journal_service::level::WAIT,
         memory_bytes: match g.get("max-client-memory-bytes", values::size).unwrap_or_default() {
             0 => memory::for_clients(),
             bytes => bytes,

@@ -24,8 +24,8 @@ use crate::replica::boot::progress::{Progress, Step};
 use crate::replica::env::DataDirectory;
 use crate::replica::linearizable::Unconfirmed;
 use crate::replica::partitions::{InForce, Origin, Partition};
-use etcd_state::command::AlarmKind;
-use etcd_state::mvcc::{Usage, leading_parts};
+use etcd_state::command::{AlarmKind, Command};
+use etcd_state::mvcc::{Member, State, Usage, leading_parts};
 
 /// How long before a certificate expires the operator is warned.
 const CERTIFICATE_WARNING: Duration = Duration::from_secs(14 * 24 * 60 * 60);
@@ -262,9 +262,31 @@ impl HealthSource for Health {
         serde_json::to_string(&page).map_err(|error| error.to_string())
     }
 
+    async fn raise_level(&self, client: &Credentials, level: u32) -> Result<u32, String> {
+        let shared = self.shared.get().ok_or("this adapter does not serve yet")?;
+        check_root(shared, client).await?;
+        // Apply decides, so the level cannot pass a member that has just stopped or gone back.
+        let reply = shared.propose_as(client, Command::RaiseLevel { level }).await;
+        let reply = reply.map_err(|status| format!("the rise is not confirmed: {}", status.message()))?;
+        reply.result.map_err(|refusal| format!("the rise is refused: {refusal:?}"))?;
+        shared.replica.view.with_state(|state| level_reached(state, level))
+    }
+
     fn metrics(&self, page: &mut Page, with_users: bool) {
         metrics::write(page, self, with_users);
     }
+}
+
+/// The level in force if it is at least `level`. Otherwise names the members that hold it back.
+fn level_reached(state: &State, level: u32) -> Result<u32, String> {
+    if state.level() >= level {
+        return Ok(state.level());
+    }
+    let obstacle = |member: &Member| match state.level_of(member) {
+        None => Some(format!("\n{} ({:x}) is down: start it, or remove the member", member.name, member.id)),
+        Some(supported) => (supported < level).then(|| format!("\n{} supports only level {supported}", member.name)),
+    };
+    Err(format!("the level stays at {}{}", state.level(), state.members().filter_map(obstacle).collect::<String>()))
 }
 
 async fn check_root(shared: &Shared, client: &Credentials) -> Result<(), String> {

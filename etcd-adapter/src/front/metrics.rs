@@ -15,7 +15,7 @@ use crate::metrics::declared::*;
 use crate::metrics::{DEFRAGMENTATIONS, Histogram, Kind, Requests, TRANSFERS};
 use crate::replica::apply::ApplyStatus;
 use crate::replica::boot::progress::Step;
-use etcd_state::command::AlarmKind;
+use etcd_state::command::{AlarmKind, LEVEL};
 use etcd_state::mvcc::State;
 
 /// Maximum number of key prefixes that are shown.
@@ -40,6 +40,7 @@ pub fn write(page: &mut Page, health: &Health, with_users: bool) {
         Some(shared) => serving(page, shared, with_users),
         None => starting(page, &health.progress.step()),
     }
+    page.each(adapter_build_info, [([env!("CARGO_PKG_VERSION").to_owned(), LEVEL.to_string()], 1)]);
     page.each(adapter_trouble, health.troubles().iter().map(|trouble| ([trouble.to_string()], 1)));
     page.one(adapter_kept_stores, health.data_directory.as_ref().map_or(0, |directory| directory.kept().len()));
     let certificates = health.metrics.certificates.all();
@@ -236,6 +237,7 @@ fn of_adapter(page: &mut Page, shared: &Shared, apply_status: &ApplyStatus) {
     let m = &*shared.metrics;
     let tail = tail_of(shared, apply_status);
     let (_, waiting) = shared.replica.proposer.depth();
+    page.one(adapter_feature_level, shared.replica.view.with_state(State::level));
     page.one(adapter_commands_waiting, waiting);
     memory(page, &shared.memory);
     positions(page, apply_status.applied, tail);

@@ -3,8 +3,8 @@
 //! of adapters.
 //!
 //! Formats and texts are etcd's, because probes and dashboards parse them. `/livez` fails only if a restart would help.
-//! `/readyz` passes if clients may be sent to this adapter. The pages change nothing. While authentication is enabled,
-//! they show key prefixes only to root.
+//! `/readyz` passes if clients may be sent to this adapter. While authentication is enabled, the pages show key
+//! prefixes only to root. They change nothing, except for `POST /adapter/level?to=N`, which raises the feature level.
 
 use std::fmt::Write;
 use std::sync::Arc;
@@ -39,6 +39,10 @@ pub trait HealthSource: Send + Sync + 'static {
     }
     /// The use of the tier and of each partition, as JSON. The error says why the page is not shown to this client.
     async fn capacity(&self, _client: &Credentials) -> Result<String, String> {
+        Err("this adapter does not serve yet".to_owned())
+    }
+    /// Raises the feature level now, and returns the level in force. The error says why the level has not risen.
+    async fn raise_level(&self, _client: &Credentials, _level: u32) -> Result<u32, String> {
         Err("this adapter does not serve yet".to_owned())
     }
 }
@@ -137,6 +141,15 @@ impl Pages {
                 Ok(page) => respond(StatusCode::OK, "application/json", page),
                 Err(why) => text(StatusCode::FORBIDDEN, why + "\n"),
             },
+            // Not on a listener for monitoring, because that one does not check who calls.
+            "/adapter/level" if request.method() == Method::POST && !self.alone => {
+                let level = query.iter().find(|(key, _)| key == "to").and_then(|(_, level)| level.parse().ok());
+                let Some(level) = level else { return text(StatusCode::BAD_REQUEST, "`to` must be a level\n".into()) };
+                match self.source.raise_level(&client(), level).await {
+                    Ok(level) => text(StatusCode::OK, format!("level {level} is in force\n")),
+                    Err(why) => text(StatusCode::FORBIDDEN, why + "\n"),
+                }
+            }
             "/adapter/hash" if self.alone => respond(StatusCode::OK, "application/json", self.source.hash()),
             // The hash has no key, so a client could test guesses of a value against it.
             "/adapter/hash" => text(StatusCode::FORBIDDEN, "the hash is shown only on --listen-metrics-urls\n".into()),

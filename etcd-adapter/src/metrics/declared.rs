@@ -3,6 +3,8 @@
 proto::declare_metrics! {
     /// The adapter's own metrics.
     ADAPTER:
+    Gauge adapter_build_info(version, level) "Always 1; `level` is the newest feature level of this release";
+    Gauge adapter_feature_level "The feature level in force";
     Gauge adapter_trouble(trouble) "1 while this adapter has the trouble; events, such as `restarts`, have counters";
     Gauge adapter_tls_certificate_expiry_seconds(certificate)
         "When a certificate ends, in Unix time, by the flag that names its file";

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use journal_client::Journal;
+use journal_service::level::Support;
 use proto::Trouble;
 use tokio::time::Instant;
 
@@ -14,7 +15,6 @@ use crate::replica::auto_compaction::Schedule;
 use crate::replica::env::Drive;
 use crate::replica::lease_clock::{self, LEADER_ENTRY_EVERY};
 use etcd_state::command::{AlarmAction, AlarmKind, Command};
-use etcd_state::mvcc::State;
 
 /// Time between two attempts to take over the leadership from a silent adapter.
 const LEAD_AGAIN: Duration = Duration::from_secs(1);
@@ -91,12 +91,17 @@ pub async fn auto_compact(replica: Arc<Replica>) {
     }
 }
 
-/// Raises the feature level once all live adapters understand the next one. Only the adapter that leads proposes it.
+/// Raises the feature level once all members have supported a higher one for a day. Only the adapter that leads
+/// proposes it.
 pub async fn raise_level(replica: Arc<Replica>) {
+    let mut support = Support::default();
     loop {
         tokio::time::sleep(LEVEL_TICK).await;
-        if let Some(level) = replica.view.with_state(State::next_level).filter(|_| replica.leads()) {
-            tracing::info!(level, "raising the feature level, because all adapters support the next one");
+        let (in_force, common) = replica.view.with_state(|state| (state.level(), state.common_level()));
+        // Without the journal, the state does not show which members are down.
+        let due = support.check(common.filter(|_| replica.has_leader()), Instant::now(), replica.config.level_wait);
+        if let Some(level) = due.filter(|level| *level > in_force && replica.leads()) {
+            tracing::info!(level, "raising the feature level, because all adapters have supported it for a day");
             replica.proposer.submit(Command::RaiseLevel { level });
         }
     }

@@ -6,13 +6,15 @@ use std::time::Duration;
 
 use etcd_adapter::adapter::Adapter;
 use etcd_adapter::config::Config;
-use etcd_state::command::{Command, LEVEL, decode};
-use futures::StreamExt;
-use journal_client::{Journal, MemoryJournal};
-use proto::Position;
+use etcd_state::command::LEVEL;
+use etcd_state::mvcc::State;
+use journal_client::MemoryJournal;
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::maintenance_client::MaintenanceClient;
 use proto::etcd::{DefragmentRequest, HashKvRequest, MoveLeaderRequest, PutRequest, SnapshotRequest, StatusRequest};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::world::{PATIENCE, World, bytes, config};
@@ -85,23 +87,52 @@ async fn cl_6_another_member_leads_after_the_leader_stops() {
     until_leads(last, 4).await;
 }
 
-#[tokio::test]
-async fn the_level_rises_once_all_adapters_support_it() {
-    let journal = MemoryJournal::new("upkeep");
-    let level = LEVEL + 1;
-    let config = Config { level, ..config(&[], "http://127.0.0.1:0") };
-    let _one = Adapter::start_on(config, Some(Arc::new(journal.clone()))).await.unwrap();
-    let mut tail = journal.tail(Position(1)).await.unwrap();
-    let raised = async {
-        loop {
-            let run = tail.next().await.unwrap().unwrap();
-            let bodies = run.entries.into_iter().map(|entry| decode(entry.payload).unwrap());
-            if bodies.flat_map(|body| body.commands).any(|command| command == Command::RaiseLevel { level }) {
-                return;
-            }
+/// Starts an adapter of a release that supports `level`, and waits until the journal has its announcement.
+async fn start_at_level(journal: &MemoryJournal, name: &str, level: u32, level_wait: Duration) -> Adapter {
+    let config = Config { level, level_wait, ..config(&["--name", name], "http://127.0.0.1:0") };
+    let adapter = Adapter::start_on(config, Some(Arc::new(journal.clone()))).await.unwrap();
+    until(&adapter, |state| state.member_named(name).and_then(|member| state.level_of(member)) == Some(level)).await;
+    adapter
+}
+
+async fn until(adapter: &Adapter, holds: impl Fn(&State) -> bool) {
+    let reached = async {
+        while !adapter.shared.replica.view.with_state(&holds) {
+            tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(5), raised).await.expect("the level is not raised");
+    tokio::time::timeout(Duration::from_secs(60), reached).await.expect("the state is not reached");
+}
+
+#[tokio::test]
+async fn the_level_rises_after_the_wait() {
+    let (journal, began, wait) = (MemoryJournal::new("upkeep"), Instant::now(), Duration::from_secs(2));
+    let one = start_at_level(&journal, "one", LEVEL + 1, wait).await;
+    until(&one, |state| state.level() == LEVEL + 1).await;
+    assert!(began.elapsed() >= wait);
+}
+
+#[tokio::test]
+async fn the_level_rises_by_command_only_if_all_members_support_it() {
+    let (journal, next) = (MemoryJournal::new("upkeep"), LEVEL + 1);
+    let one = start_at_level(&journal, "one", next, Duration::MAX).await;
+    let raise = async || {
+        let mut stream = TcpStream::connect(one.addresses[0].as_str()).await.unwrap();
+        let request = format!("POST /adapter/level?to={next} HTTP/1.1\r\nHost: one\r\nConnection: close\r\n\r\n");
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer).await.unwrap();
+        answer
+    };
+    let two = start_at_level(&journal, "two", LEVEL, Duration::MAX).await;
+    assert!(raise().await.contains(&format!("two supports only level {LEVEL}")));
+    two.shutdown().await;
+    until(&one, |state| state.common_level().is_none()).await;
+    assert!(raise().await.contains("is down"));
+    let _two = start_at_level(&journal, "two", next, Duration::MAX).await;
+    for _ in 0..2 {
+        assert!(raise().await.contains(&format!("level {next} is in force")));
+    }
 }
 
 #[tokio::test]

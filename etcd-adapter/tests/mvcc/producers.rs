@@ -475,7 +475,7 @@ fn a_note_has_no_effect_on_the_state() {
 }
 
 #[test]
-fn the_level_rises_when_every_live_producer_has_announced_it() {
+fn the_level_rises_when_every_member_has_announced_it() {
     let mut state = State::new(1);
     run(&mut state, &hello("one", 1, Position::NONE));
     run(&mut state, &hello("two", 2, Position::NONE));
@@ -486,13 +486,27 @@ fn the_level_rises_when_every_live_producer_has_announced_it() {
     };
     assert_eq!(only(run(&mut state, &raise(1, 2))), Ok(Answer::Level { level: 1 }));
     assert_eq!(only(run(&mut state, &raise(2, 2))), Ok(Answer::Level { level: 1 }), "`two` is still at level 1");
-    assert_eq!(state.next_level(), None);
+    assert_eq!(state.common_level(), Some(1));
     let mut other = entry(Position(2), 1, vec![]);
     other.status_report = Some(status_report(true, 2));
     run(&mut state, &other);
-    assert_eq!(state.next_level(), Some(2));
+    assert_eq!(state.common_level(), Some(2));
     assert_eq!(only(run(&mut state, &raise(3, 2))), Ok(Answer::Level { level: 2 }));
-    assert_eq!(state.next_level(), None);
+}
+
+#[test]
+fn a_member_that_is_down_holds_the_level_until_it_is_removed() {
+    let mut state = State::new(1);
+    run(&mut state, &hello("one", 1, Position::NONE));
+    run(&mut state, &hello("two", 2, Position::NONE));
+    let mut gone = entry(Position(1), 1, vec![Command::Gone { producer: Position(2), last_entry: Position(2) }]);
+    gone.status_report = Some(status_report(true, 2));
+    assert_eq!(only(run(&mut state, &gone)), Ok(Answer::Gone { gone: true }));
+    let raise = |seq| entry(Position(1), seq, vec![Command::RaiseLevel { level: 2 }]);
+    assert_eq!(only(run(&mut state, &raise(2))), Ok(Answer::Level { level: 1 }));
+    let id = state.member_named("two").unwrap().id;
+    run(&mut state, &entry(Position(1), 3, vec![Command::MemberRemove { id, node: None }]));
+    assert_eq!(only(run(&mut state, &raise(4))), Ok(Answer::Level { level: 2 }));
 }
 
 // --- alarms and panics --------------------------------------------------------------------------

@@ -2,6 +2,7 @@
 
 pub mod command_line;
 pub mod env;
+pub mod level;
 pub mod log;
 pub mod metrics;
 pub mod mounts;

@@ -293,6 +293,14 @@ impl Admin {
             .ok_or_else(|| Error::Unavailable("no current member that has applied the change was reached".into()))
     }
 
+    /// Raises the cluster's feature level now, if every member supports `level`. Returns the level in force.
+    pub async fn raise_level(&self, level: u32) -> Result<u32, Error> {
+        let raised = self.ask_cluster(None, Repeat::Always, |mut cluster| async move {
+            cluster.raise_level(wire::RaiseLevelRequest { level }).await
+        });
+        Ok(raised.await?.level)
+    }
+
     /// Moves the leadership of one journal, or of the catalogue, to the given node or to the healthiest one.
     /// Returns what was done, as text.
     pub async fn transfer_leader(&self, journal: JournalId, to: Option<NodeId>) -> Result<Vec<String>, Error> {

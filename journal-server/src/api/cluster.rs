@@ -100,6 +100,22 @@ impl cluster_server::Cluster for ClusterService {
         }
     }
 
+    async fn raise_level(
+        &self,
+        request: Request<wire::RaiseLevelRequest>,
+    ) -> Result<Response<wire::RaiseLevelReply>, Status> {
+        let (_, extensions, wire::RaiseLevelRequest { level }) = request.into_parts();
+        let context = self.context.open()?;
+        context.allow(&extensions, Action::Administer, JournalName::SYSTEM)?;
+        context.groups.caught_up().await?;
+        if let Some(raise) = self.node.level_raise_to(&context.groups, level)? {
+            context.groups.system().command(&raise).await.map_err(status_of)?;
+            tracing::info!(?raise, "feature level raised");
+        }
+        let level = context.groups.with_catalogue(|catalogue| catalogue.level).max(level);
+        Ok(Response::new(wire::RaiseLevelReply { level }))
+    }
+
     async fn transfer_leader(
         &self,
         request: Request<wire::TransferLeaderRequest>,

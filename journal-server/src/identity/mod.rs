@@ -155,6 +155,11 @@ impl Identity {
         self.0.env.level
     }
 
+    /// How long all members must support a level before it rises by itself.
+    pub fn level_wait(&self) -> std::time::Duration {
+        self.0.env.level_wait
+    }
+
     /// The cluster, once there is one.
     pub fn cluster(&self) -> Option<Cluster> {
         self.0.file.borrow().cluster.clone()

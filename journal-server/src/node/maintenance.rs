@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use journal_service::level::Support;
 use proto::peer::{control_reply, control_request};
 use proto::{NodeId, Trouble};
 use tokio::task::JoinHandle;
@@ -31,6 +32,7 @@ pub async fn run(node: Arc<Node>, groups: Arc<Groups>, disk: Disk, starting: Che
     let mut gauges = Gauges::default();
     let mut readiness = Readiness::new(starting);
     let mut transfer_requested = false;
+    let mut support = Support::default();
     let mut raising: Option<JoinHandle<()>> = None;
     loop {
         let (own, mut status) = (groups.shared().node(), groups.system().status());
@@ -77,8 +79,8 @@ pub async fn run(node: Arc<Node>, groups: Arc<Groups>, disk: Disk, starting: Che
         gauges.update(&node, &groups);
         let now = Instant::now();
         node.history.lock().sample_if_due(now, || Sample::take(&node, &groups, now));
-        if raising.as_ref().is_none_or(JoinHandle::is_finished)
-            && let Some(raise) = node.level_raise(&groups)
+        if let Some(raise) = node.level_raise(&groups, &mut support)
+            && raising.as_ref().is_none_or(JoinHandle::is_finished)
         {
             let system = groups.system().clone();
             raising = Some(groups.shared().tasks.spawn(async move {

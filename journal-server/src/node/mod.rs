@@ -7,6 +7,7 @@ pub mod checkpoints;
 pub mod forming;
 pub(crate) mod gauges;
 mod history;
+mod level;
 pub mod maintenance;
 pub mod membership;
 pub(crate) mod peer_disks;
@@ -26,8 +27,8 @@ use tokio::time::Instant;
 
 use crate::config::Config;
 use crate::identity::{Identity, Member};
+use crate::journal::Admission;
 use crate::journal::repair::registry::Repairs;
-use crate::journal::{Admission, Leadership};
 use crate::node::catalogue::Groups;
 use crate::node::forming::Forming;
 use crate::node::history::History;
@@ -37,7 +38,6 @@ use crate::process::disk::{Disk, DiskHealth, SpaceLevel, UrgentRateLimit};
 use crate::process::health::{Check, Health};
 use crate::process::metrics::{self, Counter};
 use crate::refusal::{self, Reason, Refusal};
-use crate::state::{Catalogue, Command};
 
 pub struct Node {
     name: String,
@@ -207,25 +207,6 @@ impl Node {
             nodes.insert(self.identity.node_id().0);
         }
         nodes
-    }
-
-    /// The command that raises the feature level in force. Returned only if this node leads the catalogue and every
-    /// member has reported recently that it supports a higher level.
-    fn level_raise(&self, groups: &Groups) -> Option<Command> {
-        let Leadership::Leading { .. } = groups.system().leadership() else { return None };
-        groups.with_catalogue(|catalogue| {
-            let others = catalogue.members.keys().copied().filter(|node| *node != self.identity.node_id().0);
-            let others = others.filter(|node| !self.is_failed_spare(catalogue, *node));
-            let level = self.peer_disks.lock().common_level(self.identity.level(), others)?;
-            let members = catalogue.members.keys().copied().collect();
-            (level > catalogue.level).then_some(Command::RaiseLevel { level, members })
-        })
-    }
-
-    /// The feature level does not wait for such a member. If it returns with an older release, it stays unready, and so
-    /// gets no vote.
-    fn is_failed_spare(&self, catalogue: &Catalogue, node: u64) -> bool {
-        catalogue.members.get(&node).is_some_and(|record| !record.voter) && self.checks.lock().has_failed(node)
     }
 
     pub fn reachable(&self, node: NodeId) -> bool {

@@ -72,10 +72,10 @@ impl PeerDisks {
         self.counted(node).map(|report| report.disk)
     }
 
-    /// The newest feature level that this node (`own`) and all these members support. `None` if a member has not
-    /// reported recently, because that member may now run a release with a lower level.
-    pub fn common_level(&self, own: u32, mut members: impl Iterator<Item = u64>) -> Option<u32> {
-        members.try_fold(own, |common, node| Some(common.min(self.recent_report(node)?.level)))
+    /// The newest feature level that a member supports. `None` if it has not reported recently, because it may now run
+    /// a release with a lower level.
+    pub fn level(&self, node: u64) -> Option<u32> {
+        Some(self.recent_report(node)?.level)
     }
 
     /// The other voters that must receive this checkpoint before the entries that it covers are trimmed. These are the
@@ -247,12 +247,11 @@ mod tests {
     }
 
     #[test]
-    fn a_level_is_common_only_if_every_member_reports_it() {
+    fn a_level_is_known_only_from_a_recent_report() {
         let fit = Some((SpaceLevel::Ok, DiskHealth::Ok));
-        assert_eq!(others([fit, fit]).common_level(4, [2, 3].into_iter()), Some(2));
-        assert_eq!(others([fit, fit]).common_level(1, [2, 3].into_iter()), Some(1));
-        assert_eq!(others([None, fit]).common_level(4, [2, 3].into_iter()), None);
-        assert_eq!(others([fit, fit]).common_level(4, [2, 3, 4].into_iter()), None, "node 4 has never reported");
+        assert_eq!(others([fit, fit]).level(2), Some(2));
+        assert_eq!(others([None, fit]).level(2), None);
+        assert_eq!(others([fit, fit]).level(4), None, "node 4 has never reported");
     }
 
     #[test]

@@ -33,6 +33,8 @@ pub struct Env {
     pub wall_clock: WallClock,
     /// The newest feature level that the node announces. The simulator upgrades a node by raising it.
     pub level: u32,
+    /// How long all members must support a level before it rises by itself.
+    pub level_wait: Duration,
 }
 
 impl Env {
@@ -46,6 +48,7 @@ impl Env {
             pace: Pace::default(),
             wall_clock: WallClock::default(),
             level: LEVEL,
+            level_wait: journal_service::level::WAIT,
         }
     }
 

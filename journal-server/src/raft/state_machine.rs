@@ -16,8 +16,8 @@
 //! restarts after an upgrade. A node reports `upgrade-needed` for a frozen group. If it leads that group, it transfers
 //! the leadership.
 //!
-//! The catalogue's leader raises the cluster's feature level once every member has reported that it supports a higher
-//! level (`Node::level_raise`). Until then, commands of a higher level are refused (`Group::command`).
+//! The catalogue's leader raises the cluster's feature level a day after every member has begun to support a higher
+//! level (`node/level.rs`). Until then, commands of a higher level are refused (`Group::command`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

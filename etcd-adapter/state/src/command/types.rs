@@ -9,7 +9,7 @@ use super::auth::{AuthCommand, Caller};
 /// when it reaches an entry of a higher level. It is then not ready, refuses writes and reports `upgrade-needed`.
 ///
 /// The level that the cluster uses, the *level in force*, may be lower. The leading adapter raises it with
-/// [`Command::RaiseLevel`] once all live adapters support a higher level.
+/// [`Command::RaiseLevel`] once all members have supported a higher level for a day, or at an operator's command.
 pub const LEVEL: u32 = 1;
 
 /// The decoded content of one journal entry.
@@ -143,7 +143,7 @@ pub enum Command {
         producer: Position,
         last_entry: Position,
     },
-    /// Raises the level in force, if every live producer has announced support for the new level.
+    /// Raises the level in force, if every member has a live producer that has announced support for the new level.
     RaiseLevel {
         level: u32,
     },

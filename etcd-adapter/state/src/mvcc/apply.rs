@@ -421,7 +421,7 @@ fn decide(
             return Ok((alarms::answer(&state.alarms, *action, alarm), effect));
         }
         Command::RaiseLevel { level } => {
-            let announced = registry.producers.values().all(|producer| producer.level >= *level);
+            let announced = state.common_level() >= Some(*level);
             let level = if announced { state.level.max(*level) } else { state.level };
             return Ok((Answer::Level { level }, Effect::Level(level)));
         }

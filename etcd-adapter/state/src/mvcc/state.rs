@@ -107,11 +107,15 @@ impl State {
         self.generation
     }
 
-    /// The highest feature level that all live producers have announced, if it is above the level in force. The level
-    /// in force can then be raised that far.
-    pub fn next_level(&self) -> Option<u32> {
-        let announced = self.registry.producers.values().map(|producer| producer.level).min();
-        announced.filter(|level| *level > self.level)
+    /// The highest feature level that a member has announced. `None` while its adapter is down, because it may come
+    /// back with any release.
+    pub fn level_of(&self, member: &Member) -> Option<u32> {
+        Some(self.producer(member.producer?)?.level)
+    }
+
+    /// The highest feature level that all members support. `None` if a member is down.
+    pub fn common_level(&self) -> Option<u32> {
+        self.members().map(|member| self.level_of(member)).min().flatten()
     }
 
     pub fn index(&self) -> &Index {

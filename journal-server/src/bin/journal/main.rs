@@ -14,6 +14,7 @@ mod dump;
 mod exit;
 mod format;
 mod journals;
+mod level;
 mod members;
 mod repair;
 mod salvage;
@@ -69,6 +70,8 @@ enum Command {
     Members(members::Command),
     /// Move the leadership of one journal, or all leaderships of a node
     TransferLeader(transfer::Args),
+    /// Raise the feature level now, instead of a day after an upgrade
+    RaiseLevel(level::Args),
 
     /// Append entries from arguments, standard input or a file
     Append(append::Args),
@@ -130,6 +133,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         Command::Quota(args) => journals::quota(connection, args).await,
         Command::Members(command) => members::run(connection, command).await,
         Command::TransferLeader(args) => transfer::run(connection, args).await,
+        Command::RaiseLevel(args) => level::run(connection, args).await,
         Command::Append(args) => append::run(connection, args).await,
         Command::Tail(args) => tail::run(connection, args).await,
         Command::Trim(args) => trim::run(connection, args).await,
