@@ -46,7 +46,8 @@ const RECORD: u8 = 1;
 const VERSION: u8 = 2;
 const DELETION: u8 = 3;
 
-/// The version of the manifest and of the stream.
+/// The version of the manifest and of the stream. A newer one may be written only from the feature level that brings
+/// it, because adapters of the previous release must load every checkpoint until the level rises.
 const FORMAT: u8 = 1;
 
 /// The last piece of a checkpoint: its position, and the counts and hashes of its content.
@@ -451,6 +452,24 @@ mod tests {
             assert!(read(&pieces).is_err(), "without piece {missing}");
         }
         assert_eq!(read(&pieces[..pieces.len() - 1]).unwrap().1, None);
+    }
+
+    /// If this test fails, the change needs a new format, which is written only from a new feature level on.
+    #[test]
+    fn a_checkpoint_of_level_1_keeps_its_bytes() {
+        let (at, key) = (At { main: 5, sub: 1 }, Key::from(&b"k"[..]));
+        let row = Row { at, key, value: "v".into(), create: 3, version: 2, lease: 4 };
+        let at = At { main: 7, sub: 0 };
+        let deletion = Row { at, value: Bytes::new(), create: 0, version: 0, lease: 0, ..row.clone() };
+        let items = [Item::Record(MetaKey::Scalars, "r".into()), Item::Row(row), Item::Row(deletion)];
+        let (position, state_hash, content_hash) = (Position(9), 10, 11);
+        let manifest = Manifest { position, checksum: 8, revision: 7, compact_revision: -1, ..Manifest::default() };
+        let pieces = write(&items, Manifest { state_hash, content_hash, ..manifest });
+        let stream: [&[u8]; 4] = [b"\x01\x01s\x01r", b"\x02\x05\x01\x01k\x06\x02\x08\x01v", b"\x03\x02\0\x01k", b"\0"];
+        assert_eq!((pieces[0][0], zstd::decode_all(&pieces[0][1..]).unwrap()), (1, stream.concat()));
+        let (state_hash, content_hash) = (state_hash.to_be_bytes(), content_hash.to_be_bytes());
+        let manifest: [&[u8]; 4] = [&[2, 1, 9, 8, 14, 1], &state_hash, &content_hash, &[1, 2, 21]];
+        assert_eq!(pieces[1..], [Bytes::from(manifest.concat())]);
     }
 
     /// A journal may limit its entries to less than the default piece size.

@@ -78,6 +78,26 @@ fn recorded_journals_replay_to_the_recorded_states() {
     assert_eq!(succeeded.len(), KINDS, "only these succeed in any recording: {succeeded:?}");
 }
 
+/// Checkpoints hold the state's records, and adapters of the previous release must load them until the level rises. So
+/// this checksum of all records that the first recording writes changes only if that file is recorded again.
+#[test]
+fn the_records_of_level_1_keep_their_bytes() {
+    let (mut replica, _memory) = Replica::memory();
+    let recording = std::fs::read_to_string(files().join("0.1.0.txt")).unwrap();
+    let mut checksum = 0u64;
+    for (payload, position) in recording.lines().filter_map(|line| line.strip_prefix("> ")).zip(1..) {
+        let Ok(body) = decode(from_hex(payload)) else { continue };
+        let applied = replica.apply(Position(position), &body);
+        replica.write();
+        let state = replica.state.read();
+        assert_eq!(state.level(), 1);
+        let bytes = applied.dirty.iter().filter_map(|key| state.record(*key)).flatten();
+        checksum =
+            bytes.fold(checksum, |sum, byte| sum.wrapping_mul(0x100_0000_01b3).wrapping_add(u64::from(byte) + 1));
+    }
+    assert_eq!(checksum, 6_785_800_523_446_549_182);
+}
+
 const KINDS: usize = 21;
 
 /// Numbers the kinds of commands, so that the test above can check that each kind succeeds in some recording. A new

@@ -92,6 +92,7 @@ pub enum NodeFileError {
 }
 
 const MAGIC: [u8; 8] = *b"JNLNODE\n";
+/// A newer version may be written only from the feature level that brings it, so that a node can go back until then.
 const VERSION: u32 = 1;
 const HEADER_BYTES: usize = 20;
 /// The unit in which a disk loses data, in bytes. The two copies have no block in common.

@@ -21,6 +21,8 @@ pub(crate) use segment::{BadHeader, SegmentHeader, decode_trailer, encode_traile
 
 use super::types::{Ids, Kind, LogEntry, LogId, Stamp, Version, Vote, WriterTable, chain_next};
 
+/// A newer format may be written only from the feature level that brings it, because a node must be able to go back to
+/// the previous release until the level rises.
 pub(crate) const FORMAT_VERSION: u32 = 1;
 /// The unit, in bytes, that a disk is assumed to lose or keep as a whole. Some kinds of frame are written twice, and
 /// their two copies never share a block.

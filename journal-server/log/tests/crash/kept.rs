@@ -92,8 +92,8 @@ fn segments_of_format_1_stay_readable() {
     assert!(log.recovered_commit().is_some() && log.recovered_applied().is_some(), "the hints are gone");
 }
 
-/// If this test fails, the format or the layout of segments has changed. If the change is intended and the checked-in
-/// files belong to a release, keep the old files, and add the new files beside them. `KEPT_WRITE=1` writes the files.
+/// If this test fails, the format or the layout of segments has changed. If the checked-in files belong to a release,
+/// the change needs a new feature level, and level 1 must still write these bytes. `KEPT_WRITE=1` writes the files.
 #[test]
 fn written_segments_equal_the_format_1_files() {
     for (path, bytes) in segments(&written()) {
