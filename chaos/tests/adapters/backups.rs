@@ -70,8 +70,9 @@ async fn mt_11_a_snapshot_and_an_archived_moment_become_journals() {
     wait_until("the archive is verified", async || metric("archive_last_verified_timestamp_seconds").await > 0).await;
     let listed = run(&["archive", "list", "--from", &archive], &[]).unwrap();
     assert!(listed.contains("kubernetes"), "{listed}");
-    let verified = run(&["rehearse", "--from", &archive], &[]).unwrap();
-    assert!(verified.contains("The archive restores the right state"), "{verified}");
+    let rehearsed = run(&["rehearse", "--from", &archive], &[]).unwrap();
+    assert!(rehearsed.contains("of which 0 differ"), "{rehearsed}");
+    run(&["rehearse", "--from=journal:kubernetes"], &journal_flags(cluster, "archiver", "kubernetes")).unwrap();
 
     // `restore` must refuse an existing output file before it reads the archive, because reading may take long.
     let exists = run(&["restore", "--from=/nowhere", "--file", &snapshot], &[]).unwrap_err();

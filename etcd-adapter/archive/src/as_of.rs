@@ -19,6 +19,8 @@ pub struct AsOf {
     /// Positions below this are read from `past`, all others from `future`.
     until: Position,
     future: MemoryJournal,
+    /// Checkpoints at or above this position are hidden.
+    checkpoints_until: Position,
 }
 
 impl AsOf {
@@ -27,7 +29,12 @@ impl AsOf {
         let entry_bytes_max = past.describe().await?.entry_bytes_max;
         let future = MemoryJournal::with_entry_bytes_max("future", entry_bytes_max.try_into().unwrap_or(usize::MAX));
         future.begin_at(until);
-        Ok(AsOf { past, until, future })
+        Ok(AsOf { past, until, future, checkpoints_until: until })
+    }
+
+    /// Hides the checkpoints after `base`, so that a replay begins there.
+    pub fn with_base(self, base: Position) -> AsOf {
+        AsOf { checkpoints_until: self.until.min(base.next()), ..self }
     }
 }
 
@@ -62,7 +69,8 @@ impl Journal for AsOf {
 
     async fn describe(&self) -> Result<Description, Error> {
         let mut past = self.past.describe().await?;
-        past.checkpoints.retain(|it| it.registered.is_some_and(|checkpoint| checkpoint.position < self.until));
+        past.checkpoints
+            .retain(|it| it.registered.is_some_and(|checkpoint| checkpoint.position < self.checkpoints_until));
         Ok(Description { tail: self.future.check_tail().await?.tail, closed: false, ..past })
     }
 

@@ -6,12 +6,13 @@
 //! running journal. [`as_of`] cuts a journal off at an earlier position and keeps new entries in memory. It works on
 //! archives and on running journals alike.
 //!
-//! Modules depend on each other in one direction only: `copy, restore → moment → journal → store`.
+//! Modules depend on each other in one direction only: `copy, rehearsal → restore → moment → journal → store`.
 
 pub mod as_of;
 pub mod copy;
 pub mod journal;
 pub mod metrics;
 pub mod moment;
+pub mod rehearsal;
 pub mod restore;
 pub mod store;

@@ -1,6 +1,5 @@
 //! Restores a moment: replays a journal, as an adapter does when it starts, and compares the result with the hashes
-//! that the journal's adapters reported at the time. [`verify`] does a trial restore: it discards the result, and only
-//! proves that an archive is usable.
+//! that the journal's adapters reported at the time.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,9 +10,7 @@ use etcd_adapter::replica::boot::Directory;
 use etcd_adapter::replica::env::Env;
 use etcd_adapter::transfer::Content;
 use journal_client::{Description, Journal};
-use proto::Position;
 
-use crate::journal::ArchivedJournal;
 use crate::moment::Moment;
 use crate::store::{Archive, Contents, JournalRecord, Timeline};
 
@@ -51,24 +48,15 @@ pub async fn choose(archive: &Archive, name: Option<&str>, moment: Moment) -> an
 /// Replays a journal and returns the state at its end. Whenever the replay passes a checkpoint listed in `history`, the
 /// replayed state is compared with that checkpoint. `env` says where the values are stored.
 pub async fn restore(journal: Arc<dyn Journal>, history: &Description, env: &Env) -> anyhow::Result<Content> {
+    Content::replay(&replay_config()?, env, journal, history).await
+}
+
+pub(crate) fn replay_config() -> anyhow::Result<Config> {
     let mut config = ephemeral([])?;
     // An adapter refuses to start if its largest allowed request does not fit into an entry of the journal. A request
     // limit of 0 passes that check with any journal, and does no harm, because a replay serves no clients.
     config.limits.request_bytes = 0;
-    Content::replay(&config, env, journal, history).await
-}
-
-/// Does a trial restore of the newest state. The replay starts at the second-newest checkpoint, if possible, so that
-/// the replayed state can be compared with the newest checkpoint. Returns the positions between which the archive was
-/// replayed.
-pub async fn verify(archive: &Archive, timeline: Timeline, env: &Env) -> anyhow::Result<(Position, Position)> {
-    let contents = archive.contents(timeline).await?;
-    let end = contents.end().context("the archive is empty")?;
-    let base = contents.bases_before(end).rev().take(2).last();
-    let base = base.context("the archive has no checkpoint from which its newest entry can be reached")?;
-    let (journal, history) = ArchivedJournal::after(archive, timeline, base..base.next(), end).await?;
-    restore(Arc::new(journal), &history, env).await?;
-    Ok((base, end))
+    Ok(config)
 }
 
 /// The configuration of an adapter that connects to no journal cluster, because the caller supplies the journal.

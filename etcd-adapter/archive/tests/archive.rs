@@ -14,7 +14,8 @@ use etcd_adapter::adapter::Adapter;
 use etcd_archive::as_of::AsOf;
 use etcd_archive::journal::ArchivedJournal;
 use etcd_archive::moment::{Moment, end_in_journal};
-use etcd_archive::restore::{env, ephemeral, verify};
+use etcd_archive::rehearsal::{self, verify};
+use etcd_archive::restore::{env, ephemeral};
 use etcd_archive::store::{Archive, Contents};
 use etcd_state::command::{EntryBody, decode, encode};
 use futures::StreamExt;
@@ -139,6 +140,27 @@ async fn a_trial_restore_fails_if_a_content_hash_differs() {
         error.starts_with("the replayed state differs") && error.ends_with(&format!(" {}", newest.position)),
         "{error}"
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_running_journal_is_rehearsed_from_its_older_checkpoint() {
+    let world = World::begin().await;
+    let trimmed = async {
+        while world.journal.check_tail().await.unwrap().start == Position(1) {
+            world.put(0).await;
+        }
+    };
+    timeout(TIMEOUT, trimmed).await.expect("the journal is trimmed up to its checkpoints");
+    world.adapter.shutdown().await;
+    let checkpoints = world.journal.describe().await.unwrap().checkpoints;
+    let bases: Vec<_> = checkpoints.iter().filter_map(|it| Some(it.registered?.position)).collect();
+    let rehearse = async |since: Option<Position>| {
+        let (journal, work) = (Arc::new(world.journal.clone()), memory_dir());
+        rehearsal::of_journal(journal, since.map(Moment::Position), &env(work.path())).await
+    };
+    assert_eq!(rehearse(None).await.unwrap().from, bases[0].next());
+    assert_eq!(rehearse(Some(bases[1].next())).await.unwrap().from, bases[1].next());
+    assert!(rehearse(Some(bases[0])).await.is_err(), "these entries are trimmed");
 }
 
 /// The archive ends with an entry whose producer began at a position at which this history has no `Hello`.

@@ -1,5 +1,4 @@
-//! `etcd-adapter archive` and `etcd-adapter rehearse`: archive the journal that a cluster's adapters use, and read the
-//! archive.
+//! `etcd-adapter archive`: archives the journal that a cluster's adapters use, and reads the archive.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,7 +14,8 @@ use etcd_archive::copy::Copier;
 use etcd_archive::journal::ArchivedJournal;
 use etcd_archive::metrics;
 use etcd_archive::moment::{End, Moment, end_in_archive, end_in_journal, time};
-use etcd_archive::restore::{choose, env, ephemeral, verify};
+use etcd_archive::rehearsal::verify;
+use etcd_archive::restore::{choose, env, ephemeral};
 use etcd_archive::store::Archive;
 use journal_client::{Cluster, Description, Error, Journal, Settings, TcpConnector};
 use journal_service::values::duration;
@@ -116,20 +116,6 @@ pub struct Serve {
     flags: Vec<String>,
 }
 
-#[derive(Args)]
-#[command(after_help = "\
-This is a trial restore of the newest moment; its result is discarded. Run it with a new release before you upgrade.
-
-Example:
-  etcd-adapter rehearse --from s3://backup/prod")]
-pub struct Rehearse {
-    /// The archive
-    #[arg(long, value_name = "PLACE")]
-    from: String,
-    #[command(flatten)]
-    work: Work,
-}
-
 #[derive(Args, Default, PartialEq)]
 pub struct When {
     /// `yesterday 14:03`, `today 09:30:15` or `2026-12-24 14:03` (days and times in UTC), `2 hours ago`, or a position
@@ -147,15 +133,6 @@ pub async fn run(command: Command) -> anyhow::Result<()> {
         Command::List { from } => list(&Archive::open(&from)?).await,
         Command::Serve(args) => serve(args).await,
     }
-}
-
-pub async fn rehearse(Rehearse { from, work }: Rehearse) -> anyhow::Result<()> {
-    let archive = Archive::open(&from)?;
-    let (timeline, _) = choose(&archive, None, Moment::Newest).await?;
-    let work = work.begin()?;
-    let (base, end) = unless_stopped(verify(&archive, timeline, &env(work.path()))).await?;
-    println!("The archive restores the right state: replayed from {base} to {end}.");
-    Ok(())
 }
 
 async fn serve(Serve { from, when, work, journal, flags }: Serve) -> anyhow::Result<()> {

@@ -15,6 +15,7 @@ mod flags;
 mod import;
 mod level;
 mod member;
+mod rehearse;
 mod rescue;
 mod restore;
 mod usage;
@@ -58,8 +59,8 @@ enum Command {
     /// Copy a journal to object storage continuously, and look at what was copied
     #[command(subcommand)]
     Archive(archive::Command),
-    /// Replay an archive with this release, and compare the result with the hashes that the adapters reported
-    Rehearse(archive::Rehearse),
+    /// Replay a journal or an archive with this release, and compare the states with those that adapters reported
+    Rehearse(rehearse::Args),
     /// Raise the feature level now, instead of a day after an upgrade
     RaiseLevel(level::Args),
     /// Show each partition's use, quota and write rate, or change the partition table
@@ -116,7 +117,7 @@ fn start(command: Command) -> anyhow::Result<()> {
             Command::Import(args) => import::run(args).await,
             Command::Restore(args) => restore::run(args).await,
             Command::Archive(command) => archive::run(command).await,
-            Command::Rehearse(args) => archive::rehearse(args).await,
+            Command::Rehearse(args) => rehearse::run(args).await,
             Command::RaiseLevel(args) => level::raise(args).await,
             Command::Partitions(args) => capacity::partitions::run(args).await,
             Command::Tier(args) => capacity::tier::run(args).await,

@@ -182,7 +182,7 @@ impl Content {
         journal: Arc<dyn Journal>,
         history: &Description,
     ) -> anyhow::Result<Content> {
-        let (store, state) = replay_once(config, env, journal, history).await?;
+        let (store, state, _) = replay_once(config, env, journal, history).await?;
         Ok(Content::of_store(history.identity(), store, state))
     }
 

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use super::{Applier, Fatal};
 use crate::replica::divergence::agreement::Verdict;
-use crate::replica::divergence::history::Dispute;
+use crate::replica::divergence::history::{Dispute, Evidence};
 use etcd_state::command::{EntryBody, StatusReport};
 use etcd_state::mvcc::{Answer, Applied, Member, Outcome, Reply};
 
@@ -19,6 +19,10 @@ impl Applier {
     /// same entries.
     pub fn dispute(&self) -> Option<Dispute> {
         self.history.dispute()
+    }
+
+    pub fn evidence(&self) -> Evidence {
+        self.history.evidence()
     }
 
     /// The first replayed entry that belongs to another history, because its producer never existed in this one.

@@ -165,6 +165,8 @@ pub struct Applier {
     /// clients.
     history: History,
     pub replays: Replays,
+    /// The time and position of the replayed entry that took longest, without the write to the store.
+    pub slowest: (Duration, Position),
     last_flush: Instant,
     flushing: Arc<AtomicBool>,
     pub forget_after: Duration,
@@ -231,6 +233,7 @@ impl Applier {
             alarms: Alarms::default(),
             history,
             replays: Replays::default(),
+            slowest: (Duration::ZERO, Position::NONE),
             last_flush: Instant::now(),
             flushing: Arc::default(),
             forget_after: FORGET_AFTER,
@@ -390,7 +393,7 @@ impl Applier {
             pending.term = pending.term.max(run.term);
             for entry in run.entries {
                 self.work.enter(entry.position);
-                let mut marker = None;
+                let (mut marker, replay_began) = (None, self.subscribers.is_none().then(Instant::now));
                 match self.apply_entry(&entry, &mut pending.batch) {
                     Ok(Some((body, applied))) => {
                         marker = markers::marker(&body, &applied);
@@ -408,6 +411,9 @@ impl Applier {
                         return self.write_and_publish(pending);
                     }
                     Err(Stop::Fatal(fatal)) => return Err(fatal),
+                }
+                if let Some(began) = replay_began {
+                    self.slowest = self.slowest.max((began.elapsed(), entry.position));
                 }
                 pending.origin = Some((entry.position, entry.crc));
                 pending.applied = entry.position.next();

@@ -23,7 +23,7 @@ use crate::replica::apply::{Applier, Fatal, JournalSource};
 use crate::replica::boot::generation;
 use crate::replica::boot::progress::{Progress, Replay, Step};
 use crate::replica::boot::{self, Boot, tail_of};
-use crate::replica::divergence::history::Dispute;
+use crate::replica::divergence::history::{Dispute, Evidence};
 use crate::replica::env::{Drive, Env, WallClock, Worker};
 use crate::replica::store::Store;
 use etcd_state::mvcc::State;
@@ -101,6 +101,18 @@ pub async fn replay(
     }
 }
 
+/// What [`replay_once`] has observed.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Findings {
+    /// The first replayed position.
+    pub from: Position,
+    /// The position after the last replayed one.
+    pub to: Position,
+    pub evidence: Evidence,
+    /// The time and position of the entry that took longest.
+    pub slowest: (Duration, Position),
+}
+
 /// Applies a journal to its end without serving it. Fails if the result differs from the journal's history, or from a
 /// checkpoint that `history` lists at one of the replayed positions.
 pub async fn replay_once(
@@ -108,9 +120,10 @@ pub async fn replay_once(
     env: &Env,
     journal: Arc<dyn Journal>,
     history: &Description,
-) -> anyhow::Result<(Store, State)> {
+) -> anyhow::Result<(Store, State, Findings)> {
     let description = journal.describe().await?;
     let Boot { store, state, .. } = boot::boot(config, env, &journal, &description, &Progress::default()).await?;
+    let from = state.applied();
     let mut applier = Applier::new(state, store.clone(), boot::journal_key(&description), env.drive);
     applier.check_against(history);
     let target = journal.check_tail().await?.tail;
@@ -125,9 +138,10 @@ pub async fn replay_once(
     if let Some(dispute) = applier.dispute() {
         bail!("{dispute}");
     }
+    let findings = Findings { from, to: target, evidence: applier.evidence(), slowest: applier.slowest };
     drop(applier);
     let (_, state) = store.load()?.context("the journal holds no state")?;
-    Ok((store, state))
+    Ok((store, state, findings))
 }
 
 /// If the journal was restored, appends and applies the entry that moves the state into the journal's new generation.

@@ -62,6 +62,16 @@ struct Vote {
     differs: Position,
 }
 
+/// All evidence that a replay has met, including disputes that have ended.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Evidence {
+    /// Status reports with the replay's state hash.
+    pub agreed: u64,
+    /// Status reports with another state hash.
+    pub differed: u64,
+    pub first_dispute: Option<Dispute>,
+}
+
 /// The live producers at some moment of a replay, and their votes.
 #[derive(Debug)]
 pub struct History {
@@ -74,13 +84,15 @@ pub struct History {
     hellos: BTreeSet<Position>,
     /// The first replayed entry whose producer never existed.
     foreign: Option<Position>,
+    evidence: Evidence,
 }
 
 impl History {
     /// `began` is where the replay begins, and `live` are the producers that are live at that position.
     pub fn new(began: Position, live: impl IntoIterator<Item = Position>) -> History {
         let live = live.into_iter().map(|producer| (producer, None)).collect();
-        History { began, live, confirmed: Position::NONE, dispute: None, hellos: BTreeSet::new(), foreign: None }
+        let (hellos, evidence) = (BTreeSet::new(), Evidence::default());
+        History { began, live, confirmed: Position::NONE, dispute: None, hellos, foreign: None, evidence }
     }
 
     /// Takes the producer that the entry at `position` names. A producer's id is the position of its `Hello`. So if the
@@ -109,6 +121,8 @@ impl History {
     /// Takes a producer's status report: `agrees` is whether its adapter had this replay's state at `position`.
     pub fn on_report(&mut self, producer: Position, position: Position, agrees: bool) {
         let Some(vote) = self.live.get_mut(&producer) else { return };
+        self.evidence.agreed += u64::from(agrees);
+        self.evidence.differed += u64::from(!agrees);
         let before = vote.unwrap_or(Vote { agrees, in_a_row: 0, agreed: self.began, differs: position });
         let turned = before.agrees != agrees;
         *vote = Some(Vote {
@@ -128,7 +142,7 @@ impl History {
             let agreed = votes(false).map(|vote| vote.agreed).max().unwrap_or(self.began);
             let differs = votes(false).map(|vote| vote.differs).min().unwrap_or(position);
             let agreed = agreed.min(Position(differs.0.saturating_sub(1)));
-            self.dispute = Some(Dispute { agreed, differs, past: false });
+            self.begin(Dispute { agreed, differs, past: false });
         }
     }
 
@@ -139,8 +153,17 @@ impl History {
             self.confirmed = position;
             self.dispute = self.dispute.filter(|dispute| !dispute.past);
         } else if self.dispute.is_none() {
-            self.dispute = Some(Dispute { agreed: self.confirmed, differs: position, past: true });
+            self.begin(Dispute { agreed: self.confirmed, differs: position, past: true });
         }
+    }
+
+    fn begin(&mut self, dispute: Dispute) {
+        self.dispute = Some(dispute);
+        self.evidence.first_dispute.get_or_insert(dispute);
+    }
+
+    pub fn evidence(&self) -> Evidence {
+        self.evidence
     }
 
     /// The evidence against the replay so far.
@@ -190,6 +213,15 @@ mod tests {
         assert_eq!(report(&mut of_three(), &against(TWO)), None);
         assert_eq!(report(&mut History::new(ONE, [ONE, TWO]), &against(TWO)), None);
         assert!(report(&mut History::new(ONE, [TWO]), &against(TWO)).is_some());
+    }
+
+    #[test]
+    fn the_evidence_keeps_a_dispute_that_has_ended() {
+        let mut history = History::new(ONE, [ONE]);
+        let first_dispute = report(&mut history, &[(ONE, 10, false), (ONE, 20, false)]);
+        assert_eq!(report(&mut history, &[(ONE, 30, true), (ONE, 40, true), (ONE, 50, true)]), None);
+        assert!(first_dispute.is_some());
+        assert_eq!(history.evidence(), Evidence { agreed: 3, differed: 2, first_dispute });
     }
 
     #[test]
