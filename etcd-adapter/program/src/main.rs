@@ -11,6 +11,7 @@ mod alone;
 mod archive;
 mod ask;
 mod capacity;
+mod compare;
 mod flags;
 mod import;
 mod level;
@@ -36,6 +37,8 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// Exit code for a bad command line, as with etcd.
 const USAGE: u8 = 2;
+/// Exit code of `compare` for too little data.
+const UNDECIDED: u8 = 3;
 
 /// The log filter of commands: warnings, and the progress of a replay.
 const COMMAND_LOG: &str = "warn,etcd_adapter::replica::boot::progress=info";
@@ -61,6 +64,8 @@ enum Command {
     Archive(archive::Command),
     /// Replay a journal or an archive with this release, and compare the states with those that adapters reported
     Rehearse(rehearse::Args),
+    /// Watch one upgraded adapter or node beside the others, and say whether it is worse
+    Compare(compare::Args),
     /// Raise the feature level now, instead of a day after an upgrade
     RaiseLevel(level::Args),
     /// Show each partition's use, quota and write rate, or change the partition table
@@ -101,6 +106,9 @@ fn main() -> ExitCode {
     stderr::flush();
     let Err(error) = done else { return ExitCode::SUCCESS };
     eprintln!("etcd-adapter {name}: {error:#}");
+    if error.is::<compare::Undecided>() {
+        return ExitCode::from(UNDECIDED);
+    }
     if error.is::<LoadError>() { ExitCode::from(USAGE) } else { ExitCode::FAILURE }
 }
 
@@ -118,6 +126,7 @@ fn start(command: Command) -> anyhow::Result<()> {
             Command::Restore(args) => restore::run(args).await,
             Command::Archive(command) => archive::run(command).await,
             Command::Rehearse(args) => rehearse::run(args).await,
+            Command::Compare(args) => compare::run(args).await,
             Command::RaiseLevel(args) => level::raise(args).await,
             Command::Partitions(args) => capacity::partitions::run(args).await,
             Command::Tier(args) => capacity::tier::run(args).await,
