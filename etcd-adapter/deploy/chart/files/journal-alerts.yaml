@@ -1,0 +1,1 @@
+../../../../journal-server/deploy/alerts.yaml

@@ -1,0 +1,84 @@
+{{- range $journal, $values := include "journal.stores" . | fromYaml }}
+{{- $self := list $ $values.component }}
+{{- $scheme := include "journal.scheme" $ }}
+{{- $host := printf "$(POD).%s" (include "journal.domain" $self) }}
+---
+{{ include "journal.set" $self }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  {{- include "journal.metadata" (list $ $values.service) | nindent 2 }}
+  annotations: {{ toJson $.Values.service.annotations }}
+spec:
+  type: {{ $.Values.service.type }}
+  ports: [{name: client, port: 2379, targetPort: client}]
+  selector:
+    {{- include "journal.selector" $self | nindent 4 }}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  {{- include "journal.metadata" $self | nindent 2 }}
+spec:
+  replicas: {{ $values.replicas }}
+  serviceName: {{ $.Release.Name }}-{{ $values.component }}
+  podManagementPolicy: Parallel
+  minReadySeconds: 5
+  selector:
+    matchLabels:
+      {{- include "journal.selector" $self | nindent 6 }}
+  template:
+    metadata:
+      labels:
+        {{- include "journal.selector" $self | nindent 8 }}
+    spec:
+      {{- include "journal.pod" (list $ $.Values.adapter) | nindent 6 }}
+      {{- include "journal.spread" $self | nindent 6 }}
+      containers:
+        - name: etcd-adapter
+          {{- include "journal.container" $ | nindent 10 }}
+          command:
+            - etcd-adapter
+            - --name=$(POD)
+            - --journal={{ $journal }}
+            - --data-dir=/store/data
+            - --listen-client-urls={{ $scheme }}://{{ $.Values.listenAddress }}:2379
+            - --advertise-client-urls={{ $scheme }}://{{ $host }}:2379
+            - --listen-metrics-urls=http://{{ $.Values.listenAddress }}:2381
+            - --listen-peer-urls=https://{{ $.Values.listenAddress }}:2380
+            - --initial-advertise-peer-urls=https://{{ $host }}:2380
+            - --initial-cluster={{ include "journal.pods" (list $ $values.component $values.replicas "%[1]s=https://%[1]s.%[2]s:2380") }}
+            - --peer-trusted-ca-file=/tls/ca.crt
+            - --peer-cert-file=/tls/tls.crt
+            - --peer-key-file=/tls/tls.key
+            {{- if $.Values.tls.clients }}
+            - --client-cert-auth=true
+            - --trusted-ca-file=/server/ca.crt
+            - --cert-file=/server/tls.crt
+            - --key-file=/server/tls.key
+            {{- end }}
+            {{- range $values.extraArgs }}
+            - {{ quote . }}
+            {{- end }}
+          ports:
+            - {name: client, containerPort: 2379}
+            - {name: peer, containerPort: 2380}
+            - {name: metrics, containerPort: 2381}
+          {{- include "journal.probes" $ | nindent 10 }}
+          # The Service must stop sending new connections here before the adapter tells its clients to reconnect.
+          lifecycle: {preStop: {sleep: {seconds: 5}}}
+          resources: {{ toJson $values.resources }}
+          volumeMounts:
+            - {name: store, mountPath: /store}
+            - {name: tls, mountPath: /tls}
+            {{- if $.Values.tls.clients }}
+            - {name: server, mountPath: /server}
+            {{- end }}
+      volumes:
+        - {name: store, emptyDir: {medium: Memory, sizeLimit: {{ $values.storeSize }}}}
+        {{- include "journal.certificate" (list $ "tls" $values.component) | nindent 8 }}
+        {{- if $.Values.tls.clients }}
+        {{- include "journal.certificate" (list $ "server" "server") | nindent 8 }}
+        {{- end }}
+{{- end }}

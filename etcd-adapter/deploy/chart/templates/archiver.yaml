@@ -1,0 +1,56 @@
+{{- $values := .Values.archiver }}
+{{- if $values.to }}
+{{- $isOnClaim := and $values.claimName (regexMatch "^/archive(/|$)" $values.to) }}
+{{- if not (or $isOnClaim (regexMatch "^(s3|gs|az)://" $values.to)) }}
+{{- fail "archiver.to must be the URL of a bucket, or /archive with archiver.claimName: any other directory is lost with the pod" }}
+{{- end }}
+{{- $self := list . "archiver" }}
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  {{- include "journal.metadata" $self | nindent 2 }}
+spec:
+  replicas: 1
+  strategy: {type: Recreate}
+  selector:
+    matchLabels:
+      {{- include "journal.selector" $self | nindent 6 }}
+  template:
+    metadata:
+      labels:
+        {{- include "journal.selector" $self | nindent 8 }}
+    spec:
+      {{- include "journal.pod" (list . .Values.adapter) | nindent 6 }}
+      {{- with $values.serviceAccountName }}
+      serviceAccountName: {{ . }}
+      {{- end }}
+      containers:
+        - name: archiver
+          {{- include "journal.container" . | nindent 10 }}
+          {{- with $values.secretName }}
+          envFrom: [{secretRef: {name: {{ . }}}}]
+          {{- end }}
+          command:
+            - etcd-adapter
+            - archive
+            - run
+            - {{ print "--to=" $values.to | quote }}
+            - --metrics-listen={{ .Values.listenAddress }}:2384
+            {{- range $values.extraArgs }}
+            - {{ quote . }}
+            {{- end }}
+          ports: [{name: metrics, containerPort: 2384}]
+          resources: {{ toJson $values.resources }}
+          volumeMounts:
+            - {name: tls, mountPath: /tls}
+            - {name: work, mountPath: /tmp}
+            {{- if $values.claimName }}
+            - {name: archive, mountPath: /archive}
+            {{- end }}
+      volumes:
+        - {name: work, emptyDir: {}}
+        {{- include "journal.certificate" (list . "tls" "archiver") | nindent 8 }}
+        {{- with $values.claimName }}
+        - {name: archive, persistentVolumeClaim: {claimName: {{ . }}}}
+        {{- end }}
+{{- end }}

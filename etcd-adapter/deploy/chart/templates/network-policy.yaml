@@ -1,0 +1,26 @@
+{{- with .Values.networkPolicy }}
+{{- if .enabled }}
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  {{- include "journal.metadata" (list $ "") | nindent 2 }}
+spec:
+  podSelector:
+    matchLabels:
+      {{- include "journal.selector" (list $ "") | nindent 6 }}
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - podSelector:
+            matchLabels:
+              {{- include "journal.selector" (list $ "") | nindent 14 }}
+    - ports: [{port: 2379}]
+      {{- with .clients }}
+      from: {{ toJson . }}
+      {{- end }}
+    - ports: [{port: 7401}, {port: 2381}, {port: 2384}]
+      {{- with .monitoring }}
+      from: {{ toJson . }}
+      {{- end }}
+{{- end }}
+{{- end }}

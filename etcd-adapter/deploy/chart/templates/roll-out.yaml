@@ -1,0 +1,72 @@
+{{- $running := "" }}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (print .Release.Name "-adapter") }}
+{{- $running = (first .spec.template.spec.containers).image }}
+{{- end }}
+{{- /* With `helm template`, nothing is found, and there is no hook: it would also run before the first install. */}}
+{{- if and .Values.rollOut.enabled $running (ne $running (include "journal.image" .)) }}
+{{- /* A StatefulSet restarts one node even while another is down, and writes would then stop. */}}
+{{- $nodes := lookup "apps/v1" "StatefulSet" .Release.Namespace (print .Release.Name "-journal") }}
+{{- if lt (int (dig "status" "readyReplicas" 0 $nodes)) (int .Values.journal.replicas) }}
+{{- fail "a node of the journal is not ready: repair it first, or set rollOut.enabled=false" }}
+{{- end }}
+{{- $values := .Values.adapter }}
+apiVersion: batch/v1
+kind: Job
+metadata:
+  {{- include "journal.metadata" (list . "roll-out") | nindent 2 }}
+  annotations:
+    helm.sh/hook: pre-upgrade
+    helm.sh/hook-delete-policy: before-hook-creation
+spec:
+  backoffLimit: 0
+  template:
+    metadata:
+      labels:
+        {{- include "journal.selector" (list . "roll-out") | nindent 8 }}
+    spec:
+      {{- include "journal.pod" (list . $values) | nindent 6 }}
+      restartPolicy: Never
+      {{ if .Values.rollOut.compareFor }}initContainers{{ else }}containers{{ end }}:
+        - name: rehearse
+          {{- include "journal.container" . | nindent 10 }}
+          command: [etcd-adapter, rehearse, "--from=journal:kubernetes", --work-dir=/store]
+          resources: {{ toJson $values.resources }}
+          volumeMounts: [{name: reader, mountPath: /tls}, {name: store, mountPath: /store}]
+      {{- with .Values.rollOut.compareFor }}
+        - name: canary
+          {{- include "journal.container" $ | nindent 10 }}
+          restartPolicy: Always
+          command:
+            - etcd-adapter
+            - --name={{ $.Release.Name }}-canary-{{ $.Release.Revision }}
+            - --data-dir=/store/data
+            - --initial-cluster-state=existing
+            - --advertise-client-urls={{ include "journal.scheme" $ }}://{{ include "journal.domain" (list $ "") }}:2379
+            - --listen-metrics-urls=http://{{ $.Values.listenAddress }}:2381
+            {{- range $values.extraArgs }}
+            {{- if not (hasPrefix "--checkpoint-tail-bytes" .) }}
+            - {{ quote . }}
+            {{- end }}
+            {{- end }}
+            - --checkpoint-tail-bytes=0
+          startupProbe:
+            httpGet: {port: 2381, path: /readyz}
+            periodSeconds: 2
+            failureThreshold: 1800
+          resources: {{ toJson $values.resources }}
+          volumeMounts: [{name: adapter, mountPath: /tls}, {name: store, mountPath: /store}]
+      containers:
+        - name: compare
+          {{- include "journal.container" $ | nindent 10 }}
+          command:
+            - etcd-adapter
+            - compare
+            - --for={{ . }}
+            - --canary=localhost:2381
+            - --baseline={{ include "journal.pods" (list $ "adapter" $values.replicas "%s.%s:2381") }}
+      {{- end }}
+      volumes:
+        - {name: store, emptyDir: {medium: Memory, sizeLimit: {{ $values.storeSize }}}}
+        {{- include "journal.certificate" (list . "reader" "archiver") | nindent 8 }}
+        {{- include "journal.certificate" (list . "adapter" "adapter") | nindent 8 }}
+{{- end }}
