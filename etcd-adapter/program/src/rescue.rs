@@ -4,34 +4,22 @@
 //! write, unless it was killed and has lost the unflushed end of its store. Its status then names a later position.
 
 use std::fs::File;
-use std::io::{BufWriter, Write};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
-use anyhow::{Context, anyhow, ensure};
+use anyhow::{Context, ensure};
 use etcd_adapter::transfer::Line;
+use etcd_adapter::transfer::remote::{Dialer, log_in};
+pub use etcd_adapter::transfer::remote::{call, request};
 use futures::future::join_all;
 use journal_client::TcpConnector;
-use journal_client::transport::{Channel, ChannelOptions, channel};
+use journal_client::transport::Channel;
 use proto::Position;
-use proto::etcd::auth_client::AuthClient;
+use proto::etcd::StatusRequest;
 use proto::etcd::maintenance_client::MaintenanceClient;
-use proto::etcd::{AuthenticateRequest, SnapshotRequest, StatusRequest};
-use tokio::time::timeout;
 use tonic::metadata::AsciiMetadataValue;
-use tonic::{Code, Request, Response, Status};
 
 use crate::ask::Certificates;
-
-/// Longest wait for a login, a status, or the next piece of a snapshot. It is longer than an adapter's own request
-/// timeout, so that the adapter's reason arrives first.
-const TIMEOUT: Duration = Duration::from_secs(60);
-/// Longest wait for a connection, which is how long a dead machine delays the command.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Attempts to log in. The first one times out if the adapter has not noticed yet that its journal is lost.
-const LOGIN_TRIES: u32 = 3;
 
 /// How to reach adapters, and log in.
 #[derive(clap::Args)]
@@ -55,7 +43,6 @@ pub fn names_adapters(from: &str) -> bool {
 /// An adapter that has answered.
 struct Asked<'a> {
     url: &'a str,
-    channel: Channel,
     cluster: u64,
     revision: i64,
     /// The next position to apply.
@@ -100,84 +87,46 @@ impl Access {
         // Compare revisions first, because positions begin anew with each restore, while revisions only rise.
         let furthest = asked.into_iter().max_by_key(|it| (it.revision, it.position));
         let furthest = furthest.context("no adapter could be asked")?;
-        // Log in again, because a token from a login without a journal may have expired during the wait for the others.
-        let saved = async { furthest.save(&self.log_in(furthest.channel.clone()).await?, work).await };
         // If the transfer fails, do not fall back to another adapter, because that one may lack acknowledged writes.
-        let file = saved.await.with_context(|| format!("cannot get a snapshot from {}", furthest.url))?;
+        let file = self.save(furthest.url, work).await;
+        let file = file.with_context(|| format!("cannot get a snapshot from {}", furthest.url))?;
         Ok(Fetched { file, url: furthest.url.to_owned(), revision: furthest.revision, silent, known })
     }
 
     async fn ask<'a>(&self, url: &'a str) -> anyhow::Result<Asked<'a>> {
         let channel = self.channel(url)?;
         let token = self.log_in(channel.clone()).await?;
-        let mut client = MaintenanceClient::new(channel.clone());
+        let mut client = MaintenanceClient::new(channel);
         let status = call(client.status(request(StatusRequest {}, &token))).await?;
         let header = status.header.context("its status has no header")?;
         let (cluster, revision) = (header.cluster_id, header.revision);
         let (position, known) = (status.raft_applied_index.saturating_add(1), status.raft_index.saturating_add(1));
-        Ok(Asked { url, channel, cluster, revision, position, known })
+        Ok(Asked { url, cluster, revision, position, known })
+    }
+
+    async fn save(&self, url: &str, work: &Path) -> anyhow::Result<File> {
+        let ((address, dialer), mut file, mut line) = (self.dialer(url)?, tempfile::tempfile_in(work)?, None);
+        let mut show = |bytes, total| line.get_or_insert_with(|| Line::new("received", total)).show(0, bytes);
+        dialer.save(address, &mut file, &mut show).await?;
+        Ok(file)
+    }
+
+    /// The address in a URL, and how to reach it.
+    pub fn dialer<'a>(&self, url: &'a str) -> anyhow::Result<(&'a str, Dialer)> {
+        let (address, tls) = self.certificates.address(url)?;
+        let connector = Arc::new(TcpConnector::new(tls, true)?);
+        Ok((address.trim_end_matches('/'), Dialer { connector, user: self.user.clone() }))
     }
 
     pub fn channel(&self, url: &str) -> anyhow::Result<Channel> {
-        let (address, tls) = self.certificates.address(url)?;
-        // Ping rarely, because an adapter closes a connection that pings too often, as etcd does.
-        let options = ChannelOptions {
-            keep_alive_interval: TIMEOUT,
-            keep_alive_timeout: TIMEOUT,
-            connect_timeout: CONNECT_TIMEOUT,
-            ..ChannelOptions::default()
-        };
-        Ok(channel(address.trim_end_matches('/'), Arc::new(TcpConnector::new(tls, true)?), &options)?)
+        let (address, dialer) = self.dialer(url)?;
+        dialer.channel(address)
     }
 
     /// Returns a token, or `None` if there is no `--user` or authentication is not enabled.
     pub async fn log_in(&self, channel: Channel) -> anyhow::Result<Option<AsciiMetadataValue>> {
-        let Some(user) = &self.user else { return Ok(None) };
-        let (name, password) = user.split_once(':').context("write --user as NAME:PASSWORD")?;
-        let login = AuthenticateRequest { name: name.into(), password: password.into() };
-        let (mut client, mut tries) = (AuthClient::new(channel), 1);
-        loop {
-            match timeout(TIMEOUT, client.authenticate(login.clone())).await.context("no answer")? {
-                Ok(answer) => return Ok(Some(answer.into_inner().token.parse()?)),
-                Err(status) if status.message().contains("authentication is not enabled") => return Ok(None),
-                Err(status) if status.message().contains("request timed out") && tries < LOGIN_TRIES => tries += 1,
-                Err(status) => return Err(explain(status)),
-            }
-        }
+        log_in(channel, self.user.as_deref()).await
     }
-}
-
-impl Asked<'_> {
-    async fn save(&self, token: &Option<AsciiMetadataValue>, work: &Path) -> anyhow::Result<File> {
-        let mut client = MaintenanceClient::new(self.channel.clone());
-        let mut pieces = call(client.snapshot(request(SnapshotRequest {}, token))).await?;
-        let mut file = BufWriter::new(tempfile::tempfile_in(work)?);
-        let (mut line, mut bytes) = (None, 0);
-        while let Some(piece) = timeout(TIMEOUT, pieces.message()).await.context("no answer")?.map_err(explain)? {
-            file.write_all(&piece.blob)?;
-            bytes += piece.blob.len() as u64;
-            line.get_or_insert_with(|| Line::new("received", piece.remaining_bytes.saturating_add(bytes)))
-                .show(0, bytes);
-        }
-        Ok(file.into_inner().map_err(|error| error.into_error())?)
-    }
-}
-
-pub fn request<T>(message: T, token: &Option<AsciiMetadataValue>) -> Request<T> {
-    let mut request = Request::new(message);
-    if let Some(token) = token {
-        request.metadata_mut().insert("token", token.clone());
-    }
-    request
-}
-
-pub async fn call<T>(answer: impl Future<Output = Result<Response<T>, Status>>) -> anyhow::Result<T> {
-    Ok(timeout(TIMEOUT, answer).await.context("no answer")?.map_err(explain)?.into_inner())
-}
-
-fn explain(status: Status) -> anyhow::Error {
-    let needs_root = status.code() == Code::PermissionDenied || status.message().contains("user name is empty");
-    anyhow!("{}{}", status.message(), if needs_root { " (pass --user root:PASSWORD)" } else { "" })
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@ use super::{Shared, answer_of, drain_of, snapshot, status, unexpected};
 use crate::auth::Credentials;
 use crate::config::{STORAGE_VERSION, VERSION};
 use crate::replica::view::ReadError;
+use crate::transfer::remote::SUMMARY_METADATA;
 use etcd_state::command::{AlarmAction, AlarmKind, Command};
 use etcd_state::mvcc::{Alarm, Answer, At, HashKv, KvHash, Revision, State};
 
@@ -230,6 +231,9 @@ impl Maintenance for MaintenanceService {
 
     async fn snapshot(&self, request: Request<SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
         self.0.check_root_locally(&Credentials::of(&request)).await?;
+        if request.metadata().contains_key(SUMMARY_METADATA) {
+            return snapshot::summary(&self.0);
+        }
         Ok(snapshot::stream(self.0.clone()))
     }
 

@@ -58,6 +58,16 @@ pub fn stream(shared: Arc<Shared>) -> Response<ReceiverStream<Message>> {
     response
 }
 
+/// Answers with a [`Summary`](crate::transfer::remote::Summary) instead of the snapshot.
+pub fn summary(shared: &Shared) -> Result<Response<ReceiverStream<Message>>, Status> {
+    let summary = shared.replica.view.record_failure(shared.replica.summary().map_err(ReadError::from))?;
+    let blob = serde_json::to_vec(&summary).map_err(|error| Status::internal(error.to_string()))?.into();
+    let (sender, messages) = mpsc::channel(1);
+    // This cannot fail, because the channel is empty and open.
+    let _ = sender.try_send(Ok(SnapshotResponse { blob, ..SnapshotResponse::default() }));
+    Ok(Response::new(ReceiverStream::new(messages)))
+}
+
 async fn send(shared: &Shared, sending: &Arc<Sending>, messages: &mpsc::Sender<Message>) -> Result<(), Status> {
     let began = Instant::now();
     let claim = claim(shared, sending).await?;

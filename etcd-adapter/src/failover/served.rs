@@ -89,8 +89,13 @@ pub struct ForwardedPosition {
 }
 
 impl ForwardedPosition {
+    pub fn get(&self) -> Position {
+        let own = record(&self.file, Writer::Supervisor).filter(|(whose, _)| *whose == self.journal);
+        own.map_or(Position::NONE, |(_, served)| served)
+    }
+
     pub fn is_above(&self, applied: Position) -> bool {
-        record(&self.file, Writer::Supervisor).is_some_and(|(whose, served)| whose == self.journal && served > applied)
+        self.get() > applied
     }
 }
 

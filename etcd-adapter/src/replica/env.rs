@@ -2,6 +2,7 @@
 //! where the store is, randomness, the time of day, and whether there are threads. Durations are measured by tokio's
 //! clock, which can be paused.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -9,6 +10,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use journal_client::{Connector, Journal};
 pub use journal_service::env::{Drive, WallClock};
 use parking_lot::Mutex;
+use proto::Position;
 use tokio::runtime::{Builder, Runtime};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -34,6 +36,7 @@ pub struct Env {
     pub wall_clock: WallClock,
     pub drive: Drive,
     pub replays: Replays,
+    pub hashes: Hashes,
     /// Reports to the supervisor that this process makes progress.
     pub liveness: Liveness,
 }
@@ -237,6 +240,27 @@ impl Replays {
     /// Resets the count, because all adapters have the same state again.
     pub fn reset(&self) {
         self.0.store(0, Ordering::Relaxed);
+    }
+}
+
+/// The state hashes of a one-time replay at positions that its caller has chosen. Each covers the entries below its
+/// position.
+#[derive(Clone, Debug, Default)]
+pub struct Hashes(Arc<Mutex<BTreeMap<Position, Option<u128>>>>);
+
+impl Hashes {
+    pub fn at(positions: impl IntoIterator<Item = Position>) -> Hashes {
+        Hashes(Arc::new(Mutex::new(positions.into_iter().map(|position| (position, None)).collect())))
+    }
+
+    /// `None` if the replay began after this position.
+    pub fn get(&self, position: Position) -> Option<u128> {
+        *self.0.lock().get(&position)?
+    }
+
+    /// Notes the hash at `position`. It holds for all later positions until the next entry.
+    pub(crate) fn note(&self, position: Position, hash: u128) {
+        self.0.lock().range_mut(position..).for_each(|(_, noted)| *noted = Some(hash));
     }
 }
 

@@ -37,12 +37,14 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use proto::Position;
 
 use crate::config::Config;
 use crate::failover::served::ForwardedPosition;
 use crate::process::liveness::Work;
 use crate::process::store_space::StoreSpace;
-use apply::SharedApplyStatus;
+use crate::transfer::remote::{Summary, live_adapters, reported_ms};
+use apply::{ApplyStatus, SharedApplyStatus};
 use env::Drive;
 use etcd_state::command::{AlarmAction, AlarmKind, Command};
 use etcd_state::mvcc::Alarm;
@@ -93,6 +95,9 @@ pub struct Replica {
     reports_ready: Arc<AtomicBool>,
     /// The store was opened without a journal, only to be handed out. Its state never changes.
     pub(crate) is_offline: bool,
+    record: boot::Record,
+    /// The served position of earlier processes, where it may be beyond this store. `None` if it is unknown.
+    served_before: Option<Position>,
 }
 
 impl Replica {
@@ -115,6 +120,29 @@ impl Replica {
     /// Whether the journal has stopped answering, or is closed. This may be no more than an election.
     pub(crate) fn has_lost_journal(&self) -> bool {
         self.reads.last_answer().is_none_or(|answer| answer.at.elapsed() > JOURNAL_LOST_AFTER)
+    }
+
+    /// What a rebuild must know about this copy.
+    pub(crate) fn summary(&self) -> Result<Summary, store::StoreError> {
+        let is_disputed = self.view.store().origin()?.is_some_and(|origin| origin.dispute.is_some());
+        let ApplyStatus { applied, hash, disagrees, doubtful, .. } = *self.apply_status.lock();
+        let forwarded = self.forwarded.as_ref().map_or(Position::NONE, ForwardedPosition::get);
+        let (live, time_ms) = self.view.with_state(|state| (live_adapters(state), reported_ms(state)));
+        let boot::Record { cluster_id, identity, is_ahead, .. } = self.record.clone();
+        Ok(Summary {
+            name: self.config.name.clone(),
+            cluster_id,
+            key: identity.key,
+            lineage: identity.lineage.0,
+            generation: identity.generation,
+            applied: applied.0,
+            hash,
+            served: self.served_before.map(|before| before.max(applied).max(forwarded).0),
+            has_leader: self.has_leader(),
+            disagrees: is_disputed || is_ahead || doubtful && disagrees.is_some(),
+            live,
+            time_ms,
+        })
     }
 
     /// Flushes the store, so that it keeps all applied entries if the process is killed.

@@ -132,7 +132,7 @@ impl Replica {
         let Some((record, store, state)) = boot::open_offline(config, env).await? else { return Ok(None) };
         let (cluster_id, member) = (state.cluster(), own_member(config, &state).map(|member| member.id));
         // The replica's parts need a journal, but never use this one, because their tasks do not run.
-        let journal: Arc<dyn Journal> = Arc::new(MemoryJournal::new(record.name));
+        let journal: Arc<dyn Journal> = Arc::new(MemoryJournal::new(record.name.clone()));
         // The store of a killed adapter lacks entries that its clients have seen. Status shows that as the tail.
         let served = env.data_directory.is_none().then(|| served::read(&config.data_dir)).flatten();
         let served = served.filter(|(key, _)| *key == record.identity.key).map(|(_, served)| served);
@@ -148,7 +148,8 @@ impl Replica {
         let (replica, _) =
             Replica::new(&mut replayed, Identity::default(), None, Position::NONE, Partitions::default(), process);
         let member_id = OnceLock::from(member.unwrap_or_default());
-        let replica = Replica { journal_key: record.identity.key, member_id, is_offline: true, ..replica };
+        let journal_key = record.identity.key;
+        let replica = Replica { journal_key, member_id, is_offline: true, record, served_before: served, ..replica };
         replica.proposer.stop();
         let applier = replayed.applier;
         tasks.until_stop(async move {
@@ -238,6 +239,9 @@ impl Replica {
             forwarded: applier.served_position.as_ref().map(|served| served.forwarded()),
             reports_ready,
             is_offline: false,
+            record: boot::Record::of(description),
+            // The replay has passed everything that was committed before this start.
+            served_before: Some(Position::NONE),
         };
         (replica, proposals.measured_by(metrics.clone()))
     }

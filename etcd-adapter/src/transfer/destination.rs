@@ -5,7 +5,9 @@
 //! runs it too.
 
 use anyhow::{Context, ensure};
-use journal_client::{Cluster, Description, Error, FillingKind, Journal, NewFilling, Published, Stage, TrimPolicy};
+use journal_client::{
+    Cluster, Description, Error, Filling, FillingKind, Journal, NewFilling, Published, Stage, TrimPolicy,
+};
 use proto::{JournalName, Position};
 
 use super::{Content, FIRST, Progress, loss};
@@ -31,7 +33,7 @@ impl Destination {
                 Error::Unavailable(_) => {
                     "no majority of the journal's nodes answers. If the nodes use TLS, pass an administrator's \
                      certificate (--journal-ca-file, --journal-cert-file, --journal-key-file). If a majority is lost \
-                     for good, start new nodes, and run this command again (see lost-majority.md)"
+                     for good, run `etcd-adapter rebuild`, or start new nodes (see lost-majority.md)"
                 }
                 Error::Refused(ref refusal) if refusal.reason.is_transient() => {
                     "the nodes are not ready: see `journal status`. New nodes form no cluster while a node runs on an \
@@ -105,6 +107,16 @@ impl Destination {
         progress: Progress<'_>,
     ) -> anyhow::Result<Published> {
         let name = &self.name;
+        self.write(content, now_ms, progress).await?.publish().await.with_context(|| {
+            format!(
+                "the journal `{name}` may not be published yet: look at `journal status`, or run this command again"
+            )
+        })
+    }
+
+    /// Writes the content into a filling, which the caller may then publish.
+    pub async fn write(&self, content: &mut Content, now_ms: u64, progress: Progress<'_>) -> anyhow::Result<Filling> {
+        let name = &self.name;
         let new = NewFilling {
             name: name.clone(),
             policy: TrimPolicy::Checkpointed,
@@ -123,11 +135,7 @@ impl Destination {
             let _ = filling.abandon().await;
             return Err(error.context(format!("the journal `{name}` could not be filled, and nothing was changed")));
         }
-        filling.publish().await.with_context(|| {
-            format!(
-                "the journal `{name}` may not be published yet: look at `journal status`, or run this command again"
-            )
-        })
+        Ok(filling)
     }
 
     /// Reports what a replacement with this content loses. `replaced` is the journal that it closes.

@@ -14,6 +14,7 @@
 mod destination;
 mod line;
 mod loss;
+pub mod remote;
 
 use std::io::{Read, Seek, Write};
 use std::sync::Arc;

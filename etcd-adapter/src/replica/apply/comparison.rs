@@ -7,6 +7,7 @@ use tokio::time::Instant;
 use super::{Applier, Fatal};
 use crate::replica::divergence::agreement::Verdict;
 use crate::replica::divergence::history::{Dispute, Evidence};
+use crate::replica::env::Hashes;
 use etcd_state::command::{EntryBody, StatusReport};
 use etcd_state::mvcc::{Answer, Applied, Member, Outcome, Reply};
 
@@ -37,11 +38,18 @@ impl Applier {
         self.apply_status.lock().dispute = dispute;
     }
 
+    /// Makes the replay note its state hashes in `hashes`, from the present position on.
+    pub fn note_hashes(&mut self, hashes: Hashes) {
+        self.view.with_state(|state| hashes.note(state.applied(), state.hash()));
+        self.hashes = Some(hashes);
+    }
+
     /// Compares the replayed state with the state hashes that adapters reported in the journal when they first applied
     /// these entries.
     pub(super) fn compare_with_history(&mut self, all: &[(EntryBody, Applied)]) {
         for (body, applied) in all {
             self.agreement.record_hash(applied.position.next(), applied.hash);
+            self.hashes.iter().for_each(|hashes| hashes.note(applied.position.next(), applied.hash));
             self.history.on_entry(applied.position, body.producer);
             applied.ended.iter().for_each(|producer| self.history.remove_producer(*producer));
             if begins_producer(applied) {

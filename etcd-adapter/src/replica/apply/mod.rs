@@ -32,7 +32,7 @@ use crate::process::store_space::StoreSpace;
 use crate::replica::checkpoint::votes::Votes;
 use crate::replica::divergence::agreement::Agreement;
 use crate::replica::divergence::history::{Dispute, History};
-use crate::replica::env::{Drive, Replays};
+use crate::replica::env::{Drive, Hashes, Replays};
 use crate::replica::lease_clock::LeaseClock;
 use crate::replica::linearizable::ReadConfirmation;
 use crate::replica::proposal::{AppliedEntry, Proposer};
@@ -165,6 +165,7 @@ pub struct Applier {
     /// clients.
     history: History,
     pub replays: Replays,
+    hashes: Option<Hashes>,
     /// The time and position of the replayed entry that took longest, without the write to the store.
     pub slowest: (Duration, Position),
     last_flush: Instant,
@@ -233,6 +234,7 @@ impl Applier {
             alarms: Alarms::default(),
             history,
             replays: Replays::default(),
+            hashes: None,
             slowest: (Duration::ZERO, Position::NONE),
             last_flush: Instant::now(),
             flushing: Arc::default(),

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 pub struct Record {
     /// The journal's name when the record was written. Only for messages.
     pub name: String,
+    pub cluster_id: String,
     pub id: JournalId,
     pub identity: JournalIdentity,
     /// The store holds entries that this journal has lost. The journal may have grown again since then, so positions no
@@ -23,6 +24,7 @@ pub struct Record {
 #[derive(Serialize, Deserialize)]
 struct File {
     journal: String,
+    cluster_id: String,
     id: u64,
     key: u64,
     lineage: u64,
@@ -32,7 +34,8 @@ struct File {
 
 impl Record {
     pub fn of(description: &Description) -> Record {
-        Record { name: description.name.clone(), id: description.id, identity: description.identity(), is_ahead: false }
+        let (name, cluster_id) = (description.name.clone(), description.cluster_id.clone());
+        Record { name, cluster_id, id: description.id, identity: description.identity(), is_ahead: false }
     }
 
     /// Whether this is the record of that journal.
@@ -42,14 +45,14 @@ impl Record {
 
     pub(super) fn encode(&self) -> io::Result<Vec<u8>> {
         let JournalIdentity { key, lineage: Lineage(lineage), generation } = self.identity;
-        let file =
-            File { journal: self.name.clone(), id: self.id.0, key, lineage, generation, is_ahead: self.is_ahead };
+        let (journal, cluster_id) = (self.name.clone(), self.cluster_id.clone());
+        let file = File { journal, cluster_id, id: self.id.0, key, lineage, generation, is_ahead: self.is_ahead };
         Ok(serde_json::to_vec(&file)?)
     }
 
     pub(super) fn decode(bytes: &[u8]) -> io::Result<Record> {
-        let File { journal, id, key, lineage, generation, is_ahead } = serde_json::from_slice(bytes)?;
+        let File { journal, cluster_id, id, key, lineage, generation, is_ahead } = serde_json::from_slice(bytes)?;
         let identity = JournalIdentity { key, lineage: Lineage(lineage), generation };
-        Ok(Record { name: journal, id: JournalId(id), identity, is_ahead })
+        Ok(Record { name: journal, cluster_id, id: JournalId(id), identity, is_ahead })
     }
 }
