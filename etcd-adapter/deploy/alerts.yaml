@@ -55,6 +55,11 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.instance }}: cannot continue its cluster, and may hold the last copy"}
+      - alert: EtcdAdapterOldStoreCannotContinue
+        expr: adapter_kept_stores > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }}: keeps an old store, which may hold writes that the journal lacks"}
       - alert: EtcdAdapterStale
         expr: adapter_view_age_seconds > 10
         for: 1m
@@ -147,6 +152,15 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }}: the journal does not continue the archived cluster"}
+      - alert: ArchiverRebuildBlocked
+        expr: archive_rebuild_blocked > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }}: the journal does not work, and cannot be rebuilt without a person"}
+      - alert: ArchiverRebuildLostWrites
+        expr: time() - (archive_rebuild_loss_timestamp_seconds > 0) < 3600
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }}: a rebuild has lost acknowledged writes, or may have"}
       - alert: ArchiveTrialFailed
         expr: increase(archive_verify_failures_total[2d]) > 0
         labels: {severity: warning}

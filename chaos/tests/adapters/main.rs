@@ -17,6 +17,7 @@ mod memory;
 mod nearest;
 mod patroni;
 mod procedures;
+mod rebuild;
 mod roll_out;
 mod same_output;
 mod soak;

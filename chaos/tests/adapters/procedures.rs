@@ -1,7 +1,8 @@
 //! Runs the commands of `backup.md` and `lost-majority.md` as they are written, with TLS, access rules and Auth.
 //!
 //! The commands are the pages' `sh` blocks. The rules and the archiver's flags come from `deploy/`. Only
-//! addresses, paths and the id of a closed journal are replaced. The test itself starts and stops the services.
+//! addresses, paths, the id of a closed journal and the wait of a rebuild are replaced. The test itself starts and
+//! stops the services.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::os::unix::fs::symlink;
@@ -88,8 +89,15 @@ async fn the_pages_on_backup_and_lost_majority_work_as_written() {
     nodes[2].kill9();
     put(&cluster, &second, "d").await;
     nodes[..2].iter().for_each(|node| node.kill9());
-    let set_aside = operator.take("If their disks are gone for good");
-    let rescue = operator.take("If their disks are gone for good");
+    nodes[..2].iter().for_each(|node| node.wipe().unwrap());
+    nodes.iter().for_each(|node| node.start().unwrap());
+    let printed = operator.run("If their disks are gone for good");
+    assert!(printed.contains("no known adapter acknowledged more"), "{printed}");
+    all_serve(&cluster, adapters, "ad").await;
+
+    nodes.iter().for_each(|node| node.kill9());
+    let set_aside = operator.take("If a rebuild is not possible");
+    let rescue = operator.take("If a rebuild is not possible");
     assert!(operator.try_run(&rescue).unwrap_err().contains("start new nodes"));
     operator.try_run(&set_aside).unwrap();
     start_new_nodes(&cluster).await;
@@ -102,7 +110,7 @@ async fn the_pages_on_backup_and_lost_majority_work_as_written() {
         adapter.stop(TIMEOUT).await;
     }
     start_new_nodes(&cluster).await;
-    operator.run("If no adapter runs");
+    operator.run("If a rebuild is not possible");
     start(adapters).await;
     all_serve(&cluster, adapters, "ade").await;
 
@@ -171,6 +179,7 @@ impl Operator {
             ("/etc/etcd-archiver/", String::new()),
             ("/var/lib/journal", text(cluster.node(2).dir())),
             ("/run/etcd-adapter", text(adapters[0].dir())),
+            ("--fence true", "--fence true --wait 0s".into()),
             ("pki/admin/ca.crt", "ca.pem".into()),
             ("pki/admin/tls.crt", "ops-admin.pem".into()),
             ("pki/admin/tls.key", "ops-admin.key".into()),

@@ -6,13 +6,17 @@
 //! running journal. [`as_of`] cuts a journal off at an earlier position and keeps new entries in memory. It works on
 //! archives and on running journals alike, as does a [`rehearsal`], which tries a new release on their entries.
 //!
-//! Modules depend on each other in one direction only: `copy, rehearsal → restore → moment → journal → store`.
+//! [`rebuild`] brings a journal back after a lost majority, from the archive or from a better source.
+//!
+//! Modules depend on each other in one direction only:
+//! `rebuild → copy, rehearsal → restore → moment → journal → store`.
 
 pub mod as_of;
 pub mod copy;
 pub mod journal;
 pub mod metrics;
 pub mod moment;
+pub mod rebuild;
 pub mod rehearsal;
 pub mod restore;
 pub mod store;

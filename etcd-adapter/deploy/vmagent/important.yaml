@@ -13,6 +13,7 @@
     - adapter_command_panics_total
     - adapter_disagrees
     - adapter_ends_at_one_position
+    - adapter_kept_stores
     - adapter_kv_calls_failed_total
     - adapter_partition_bytes
     - adapter_partition_quota_bytes
@@ -27,6 +28,8 @@
     - archive_failures_total
     - archive_gaps_total
     - archive_last_entry_timestamp_seconds
+    - archive_rebuild_blocked
+    - archive_rebuild_loss_timestamp_seconds
     - archive_refuses_journal
     - archive_verify_failures_total
     - etcd_mvcc_db_total_size_in_bytes

@@ -23,6 +23,7 @@ use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
 
 use crate::flags::JournalFlags;
+use crate::rebuild;
 use crate::work::Work;
 
 /// Before the first trial restore, the archiver lists the archive repeatedly, until the archive holds enough for a
@@ -46,7 +47,7 @@ Examples:
   etcd-adapter restore --from s3://backup/prod --at 'yesterday 14:03' --file then.db")]
 pub enum Command {
     /// Copy a running journal and its checkpoints to an archive, until the process is stopped
-    Run(Run),
+    Run(Box<Run>),
     /// Show which moments an archive can restore
     #[command(after_help = "Example:\n  etcd-adapter archive list --from s3://backup/prod")]
     List {
@@ -64,7 +65,8 @@ pub enum Command {
     after_help = "\
 Examples:
   etcd-adapter archive run --to s3://backup/prod --keep 14d --journal-endpoints 10.0.0.1:7400
-  etcd-adapter archive run --to /mnt/backup --every 1m30s --journal-endpoints 127.0.0.1:7400"
+  etcd-adapter archive run --to /mnt/backup --every 1m30s --journal-endpoints 127.0.0.1:7400
+  etcd-adapter archive run --to s3://backup/prod --journal-endpoints 10.0.0.1:7400 --fence true"
 )]
 pub struct Run {
     /// The archive to write
@@ -90,6 +92,8 @@ pub struct Run {
     work: Work,
     #[command(flatten)]
     journal: JournalFlags,
+    #[command(flatten, next_help_heading = "To rebuild after a lost majority (without --fence, only to alert)")]
+    rebuild: rebuild::Flags,
 }
 
 #[derive(Args)]
@@ -129,7 +133,7 @@ pub struct When {
 
 pub async fn run(command: Command) -> anyhow::Result<()> {
     match command {
-        Command::Run(run) => archive(run).await,
+        Command::Run(run) => archive(*run).await,
         Command::List { from } => list(&Archive::open(&from)?).await,
         Command::Serve(args) => serve(args).await,
     }
@@ -161,11 +165,12 @@ pub fn connect(journal: &JournalConfig) -> anyhow::Result<Cluster> {
 }
 
 async fn archive(run: Run) -> anyhow::Result<()> {
-    let Run { to, every, checkpoint_every, keep, verify_every, metrics_listen, work, journal } = run;
+    let Run { to, every, checkpoint_every, keep, verify_every, metrics_listen, work, journal, rebuild } = run;
     let journal = journal.journal()?;
     let (archive, cluster) = (Archive::open(&to)?, connect(&journal)?);
     let listener = TcpListener::bind(&metrics_listen).await;
     let listener = listener.with_context(|| format!("cannot listen at {metrics_listen}: choose --metrics-listen"))?;
+    let rebuilder = rebuild.rebuilder(&journal, Some(archive.clone()), work.clone(), true)?;
     let copier =
         Copier { every, checkpoint_every, keep, ..Copier::new(cluster, journal.name.clone(), archive.clone()) };
     let (name, metrics) = (journal.name.as_str(), &copier.metrics);
@@ -196,7 +201,8 @@ async fn archive(run: Run) -> anyhow::Result<()> {
             sleep(verify_every).await;
         }
     };
-    copier.run(until_stopped(async { tokio::join!(verifying, metrics::serve(listener, metrics.clone())) })).await??;
+    let others = async { tokio::join!(verifying, rebuilder.watch(metrics), metrics::serve(listener, metrics.clone())) };
+    copier.run(until_stopped(others)).await??;
     Ok(())
 }
 
@@ -240,7 +246,7 @@ pub async fn open(
         let (end, running) = opened.await.map_err(|error| match error.downcast_ref() {
             Some(Error::Unavailable(_)) => error.context(
                 "no majority of the source's nodes answers. If they use TLS, pass the --journal-*-file flags. If a \
-                 majority is lost for good, restore from the adapters onto new nodes (see lost-majority.md)",
+                 majority is lost for good, run `etcd-adapter rebuild` (see lost-majority.md)",
             ),
             _ => error,
         })?;

@@ -16,6 +16,7 @@ mod flags;
 mod import;
 mod level;
 mod member;
+mod rebuild;
 mod rehearse;
 mod rescue;
 mod restore;
@@ -59,6 +60,8 @@ enum Command {
     Import(import::Args),
     /// Create or replace a journal from a snapshot, an archive, a journal, running adapters or a data directory
     Restore(restore::Args),
+    /// After a lost majority: find the furthest copy of the journal, and continue it on new nodes
+    Rebuild(rebuild::Args),
     /// Copy a journal to object storage continuously, and look at what was copied
     #[command(subcommand)]
     Archive(archive::Command),
@@ -124,6 +127,7 @@ fn start(command: Command) -> anyhow::Result<()> {
         match command {
             Command::Import(args) => import::run(args).await,
             Command::Restore(args) => restore::run(args).await,
+            Command::Rebuild(args) => rebuild::run(args).await,
             Command::Archive(command) => archive::run(command).await,
             Command::Rehearse(args) => rehearse::run(args).await,
             Command::Compare(args) => compare::run(args).await,

@@ -16,7 +16,7 @@ const PREFIX: &str = "etcd-adapter-work-";
 /// between the directory's creation and its locking.
 const TRIES_MAX: u32 = 10;
 
-#[derive(clap::Args)]
+#[derive(clap::Args, Clone)]
 pub struct Work {
     /// Directory for a temporary copy of the data [default: the system's temporary directory]
     #[arg(long, value_name = "DIR")]

@@ -178,5 +178,6 @@ pub async fn call<T>(answer: impl Future<Output = Result<Response<T>, Status>>) 
 
 fn explain(status: Status) -> anyhow::Error {
     let needs_root = status.code() == Code::PermissionDenied || status.message().contains("user name is empty");
-    anyhow!("{}{}", status.message(), if needs_root { " (pass --user root:PASSWORD)" } else { "" })
+    let message = if status.message().is_empty() { status.code().description() } else { status.message() };
+    anyhow!("{message}{}", if needs_root { " (pass --user root:PASSWORD)" } else { "" })
 }
