@@ -10,6 +10,7 @@ mod lists;
 mod loads;
 mod memory;
 mod pages;
+mod rebuild;
 mod scene;
 mod snapshot;
 mod tiers;
@@ -67,6 +68,10 @@ pub async fn measure(plan: &Plan, table: &mut Table) {
     if plan.wants(&cold_start::NAMES) {
         let result = cold_start::measure(plan, table).await;
         table.record_part("cold starts", result);
+    }
+    if plan.wants(&rebuild::NAMES) {
+        let result = rebuild::measure(plan, table).await;
+        table.record_part("a rebuild", result);
     }
     if plan.wants(&snapshot::NAMES) {
         let result = snapshot::measure(plan, table).await;
