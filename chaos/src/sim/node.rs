@@ -46,8 +46,9 @@ pub struct SimNode {
     pub host: Host,
     pub decay: Decay,
     disk: Mutex<FaultDisk>,
-    config: Config,
+    config: Mutex<Config>,
     disk_bytes: u64,
+    has_right_clock: bool,
     bug: Option<PlantedBug>,
     wire: Wire,
     trace: Trace,
@@ -86,17 +87,19 @@ pub struct Machine {
     pub host: Host,
     pub sizes: Sizes,
     pub speed: DiskSpeed,
+    /// Whether the wall clock is right. Otherwise it gets a random offset of up to an hour at each start.
+    pub has_right_clock: bool,
     pub bug: Option<PlantedBug>,
 }
 
 impl SimNode {
     /// `members` lists the cluster's initial members, by name and host. A node that is not among them joins later.
     pub fn new(seed: u64, machine: Machine, members: &[(String, Host)], wire: &Wire, trace: &Trace) -> Arc<SimNode> {
-        let Machine { host, sizes, speed, bug } = machine;
+        let Machine { host, sizes, speed, has_right_clock, bug } = machine;
         let name = format!("n{}", host.0);
         let seed = seed ^ (u64::from(host.0) << 56);
         let mut rng = StdRng::seed_from_u64(seed);
-        let config = config(&name, host, members, sizes);
+        let config = Mutex::new(config(&name, host, members, sizes));
         let disk = FaultDisk::new(rng.next_u64());
         disk.set_capacity(sizes.disk_bytes);
         Arc::new(SimNode {
@@ -107,6 +110,7 @@ impl SimNode {
             name,
             host,
             config,
+            has_right_clock,
             bug,
             wire: wire.clone(),
             trace: trace.clone(),
@@ -128,6 +132,15 @@ impl SimNode {
     /// The server, while it runs.
     pub fn server(&self) -> Option<Arc<Server>> {
         self.state.lock().running.clone()
+    }
+
+    pub fn config(&self) -> Config {
+        self.config.lock().clone()
+    }
+
+    /// Changes the settings for the next start.
+    pub fn configure(&self, config: Config) {
+        *self.config.lock() = config;
     }
 
     /// The disk in the machine.
@@ -170,9 +183,10 @@ impl SimNode {
     }
 
     /// Runs for ever: starts the server process while the node is enabled, and cleans up when the process ends.
-    pub async fn supervise(self: Arc<Self>) {
+    /// Looks at the process at intervals of `every`.
+    pub async fn supervise(self: Arc<Self>, every: Duration) {
         loop {
-            sleep(Duration::from_millis(2)).await;
+            sleep(every).await;
             let (running, enabled, wipe) = {
                 let mut state = self.state.lock();
                 if state.ending {
@@ -195,6 +209,9 @@ impl SimNode {
                         // The process exits by itself.
                         self.trace.event(format_args!("{} exits: {}", self.name, failure.why));
                         self.state.lock().last_exit = Some(failure.exit);
+                        if failure.exit == ExitReason::Retired {
+                            self.trace.counted("retirement", &self.name);
+                        }
                         self.end(End::Kill, "exited");
                         sleep(RESTART).await;
                     }
@@ -230,16 +247,17 @@ impl SimNode {
             rng: Rng::from_seed(seed),
             drive: Drive::Tasks,
             pace: Pace::new(move || speed.lock().next()),
-            // At each start, the node's wall clock gets a new random offset of up to an hour.
             wall_clock: WallClock::new({
-                let (started, at) = (Instant::now(), 1_800_000_000_000 + seed % 3_600_000);
+                let wrong = 1_800_000_000_000 + seed % 3_600_000;
+                let (started, at) =
+                    (Instant::now(), if self.has_right_clock { self.trace.wall_clock_ms() } else { wrong });
                 move || at + started.elapsed().as_millis() as u64
             }),
             level,
             level_wait: LEVEL_WAIT,
         };
         let fatal_error = FatalError::default();
-        let started = Server::start(self.config.clone(), env, Arc::new(net), fatal_error.clone()).await;
+        let started = Server::start(self.config(), env, Arc::new(net), fatal_error.clone()).await;
         match started {
             Ok(server) => {
                 self.trace.event(format_args!("{} starts as {} (start {starts})", self.name, server.node_id));

@@ -39,10 +39,14 @@ pub enum PlantedBug {
     LossUnreported,
     /// The archive ends with an entry from another history.
     ArchiveSpliced,
+    /// The fence takes a machine that does not answer for one that no longer runs.
+    SilenceAsEvidence,
+    /// A rebuild takes the log of a surviving node, even if an adapter has more.
+    SurvivorWins,
 }
 
 impl PlantedBug {
-    pub const ALL: [(&'static str, PlantedBug); 14] = [
+    pub const ALL: [(&'static str, PlantedBug); 16] = [
         ("nothing-synced", PlantedBug::NothingSynced),
         ("segments-not-synced", PlantedBug::SegmentsNotSynced),
         ("cache-trusted", PlantedBug::CacheTrusted),
@@ -57,6 +61,8 @@ impl PlantedBug {
         ("clock-stopped", PlantedBug::ClockStopped),
         ("loss-unreported", PlantedBug::LossUnreported),
         ("archive-spliced", PlantedBug::ArchiveSpliced),
+        ("silence-as-evidence", PlantedBug::SilenceAsEvidence),
+        ("survivor-wins", PlantedBug::SurvivorWins),
     ];
 }
 

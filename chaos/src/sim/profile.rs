@@ -118,6 +118,8 @@ pub struct Profile {
     pub extra_nodes: usize,
     /// Whether the spare machines form a second cluster instead.
     pub two_sites: bool,
+    /// Whether the world has no operator, and must heal by itself.
+    pub heals: bool,
     pub kinds: Vec<Kind>,
     /// The average time between two faults.
     pub pause: Duration,
@@ -190,6 +192,7 @@ impl Profile {
             nodes: nodes.unwrap_or(drawn),
             extra_nodes: 2,
             two_sites: false,
+            heals: false,
             kinds,
             pause: ms(*[150, 400, 900].choose(rng).expect("not empty")),
             outage: ms(*[300, 1000, 3000].choose(rng).expect("not empty")),

@@ -1,5 +1,6 @@
 //! Runs one seed, from an empty cluster to a verdict.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,6 +28,8 @@ pub struct Outcome {
     pub verdict: Result<Verdict, Vec<String>>,
     /// The newest events, to explain a failure.
     pub recent: Vec<String>,
+    /// How often each kind of counted event happened.
+    pub happened: BTreeMap<&'static str, u64>,
 }
 
 /// How a seed is run.
@@ -70,7 +73,7 @@ fn run_here(seed: u64, options: Options) -> Outcome {
             profile.with_adapters(adapter_profile::AdapterProfile::draw(&mut rng, adapters));
         }
         if let Some(scenario) = options.scenario {
-            scenario.set(&mut profile);
+            scenario.set(&mut profile, &mut rng);
         }
         if let Some(bug) = options.bug {
             profile.expose(bug);
@@ -94,6 +97,7 @@ fn run_here(seed: u64, options: Options) -> Outcome {
             simulated: Duration::from_millis(trace.now_ms()),
             verdict,
             recent: trace.recent(),
+            happened: trace.happened(),
         }
     })
 }
@@ -101,6 +105,9 @@ fn run_here(seed: u64, options: Options) -> Outcome {
 async fn simulate(world: &Arc<World>, rng: &mut StdRng, scenario: Option<Scenario>) -> anyhow::Result<Verdict> {
     if scenario == Some(Scenario::Disasters) {
         return etcd::disasters::simulate(world, fork(rng)).await;
+    }
+    if let Some(Scenario::Healing(story)) = scenario {
+        return etcd::healing::simulate(world, fork(rng), story).await;
     }
     if world.profile.adapters.is_some() {
         return etcd::simulate(world, rng, scenario.and_then(Scenario::of_adapters)).await;

@@ -22,6 +22,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::cluster::{RECOVERY, TestCluster, eventually};
 use super::etcd;
+use super::etcd::healing::Story;
 use super::node::End;
 use super::profile::{DiskSpeed, Profile};
 use super::repair;
@@ -74,6 +75,8 @@ pub enum Scenario {
     Upgrade,
     /// Disks of nodes and adapters are lost, and the operator makes mistakes during the recovery.
     Disasters,
+    /// Disks, machines and zones are lost, and there is no operator.
+    Healing(Story),
     Adapters(etcd::Scenario),
 }
 
@@ -82,7 +85,7 @@ const fn ms(ms: u64) -> Duration {
 }
 
 impl Scenario {
-    pub const ALL: [(&'static str, Scenario); 30] = [
+    pub const ALL: [(&'static str, Scenario); 45] = [
         ("commit-hint", Scenario::CommitHint),
         ("wiped-voter", Scenario::WipedVoter),
         ("page-cache", Scenario::PageCache),
@@ -101,6 +104,21 @@ impl Scenario {
         ("above-level", Scenario::AboveLevel),
         ("upgrade", Scenario::Upgrade),
         ("disasters", Scenario::Disasters),
+        ("healing", Scenario::Healing(Story::Random)),
+        ("voter-killed", Scenario::Healing(Story::VoterKilled)),
+        ("rolling-reboot", Scenario::Healing(Story::RollingReboot)),
+        ("partitions", Scenario::Healing(Story::Partitions)),
+        ("broken-exchange", Scenario::Healing(Story::BrokenExchange)),
+        ("zone-fails", Scenario::Healing(Story::ZoneFails)),
+        ("always-empty", Scenario::Healing(Story::AlwaysEmpty)),
+        ("missing-volumes", Scenario::Healing(Story::MissingVolumes)),
+        ("two-disks-lost", Scenario::Healing(Story::TwoDisksLost)),
+        ("deposed-survivor", Scenario::Healing(Story::DeposedSurvivor)),
+        ("only-adapters", Scenario::Healing(Story::OnlyAdapters)),
+        ("only-archive", Scenario::Healing(Story::OnlyArchive)),
+        ("twins-fenced", Scenario::Healing(Story::TwinsFenced)),
+        ("twins-denied", Scenario::Healing(Story::TwinsDenied)),
+        ("rebuilders-killed", Scenario::Healing(Story::RebuildersKilled)),
         ("ride-on-resent", Scenario::Adapters(etcd::Scenario::RideOnResent)),
         ("late-stream", Scenario::Adapters(etcd::Scenario::LateStream)),
         ("compaction-under-page", Scenario::Adapters(etcd::Scenario::CompactionUnderPage)),
@@ -117,7 +135,7 @@ impl Scenario {
 
     /// The number of adapters that the scenario needs.
     pub fn adapters(self) -> Option<usize> {
-        matches!(self, Scenario::Disasters | Scenario::Adapters(_)).then_some(2)
+        matches!(self, Scenario::Disasters | Scenario::Healing(_) | Scenario::Adapters(_)).then_some(2)
     }
 
     /// The adapter scenario, or `None` if this scenario has no adapters.
@@ -130,7 +148,7 @@ impl Scenario {
 
     /// Adjusts the profile for this scenario. Removes the random latency spikes of links and disks, so that only the
     /// scenario's own faults happen.
-    pub fn set(self, profile: &mut Profile) {
+    pub fn set(self, profile: &mut Profile, rng: &mut StdRng) {
         profile.nodes = 3;
         if let Some(adapters) = &mut profile.adapters {
             adapters.set_for_scenario();
@@ -142,6 +160,9 @@ impl Scenario {
         }
         if self == Scenario::Disasters {
             (profile.extra_nodes, profile.two_sites) = (profile.nodes, true);
+        }
+        if let Scenario::Healing(story) = self {
+            story.set(profile, rng);
         }
         if self == Scenario::FaultsInRepair {
             // Large entries push the damaged entry out of the node's memory quickly, so that a read finds the damage.
@@ -172,7 +193,9 @@ impl Scenario {
             Scenario::FaultsInRepair => repair::faults_in_repair(cluster, rng).await,
             Scenario::AboveLevel => above_level(cluster).await,
             Scenario::Upgrade => upgrade(cluster).await,
-            Scenario::Disasters | Scenario::Adapters(_) => anyhow::bail!("{self:?} needs adapters"),
+            Scenario::Disasters | Scenario::Healing(_) | Scenario::Adapters(_) => {
+                anyhow::bail!("{self:?} needs adapters")
+            }
         }
     }
 }

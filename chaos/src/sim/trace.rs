@@ -3,6 +3,7 @@
 //! Two runs of the same seed must produce the same hash. The hash covers everything that could reveal nondeterminism,
 //! including every delivered byte. It leaves out only what is allowed to differ between runs.
 
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::Arc;
 
@@ -37,6 +38,7 @@ struct State {
     count: u64,
     /// The newest lines, for the report of a failure.
     recent: std::collections::VecDeque<String>,
+    happened: BTreeMap<&'static str, u64>,
 }
 
 /// How many of the newest lines are kept for the report of a failure.
@@ -47,13 +49,18 @@ const FNV_PRIME: u64 = 0x0000_0100_0000_01b3;
 impl Trace {
     /// Simulated time starts now. Must be called within the simulation's runtime.
     pub fn new(detail: Detail) -> Trace {
-        let state = State { hash: FNV_OFFSET, count: 0, recent: Default::default() };
+        let state = State { hash: FNV_OFFSET, count: 0, recent: Default::default(), happened: BTreeMap::new() };
         Trace(Arc::new(Inner { begun: Instant::now(), detail, state: Mutex::new(state) }))
     }
 
     /// Milliseconds of simulated time.
     pub fn now_ms(&self) -> u64 {
         self.0.begun.elapsed().as_millis() as u64
+    }
+
+    /// The time of day on a machine whose clock is right, in milliseconds since 1970.
+    pub fn wall_clock_ms(&self) -> u64 {
+        1_700_000_000_000 + self.now_ms()
     }
 
     /// Records an event that is printed as a line.
@@ -73,6 +80,17 @@ impl Trace {
         if self.0.detail != Detail::Nothing {
             println!("{line}");
         }
+    }
+
+    /// Records an event, and counts it under `kind`. The counts show whether a world has tested anything.
+    pub fn counted(&self, kind: &'static str, what: impl Display) {
+        self.event(format_args!("{kind}: {what}"));
+        *self.0.state.lock().happened.entry(kind).or_default() += 1;
+    }
+
+    /// The number of counted events of each kind.
+    pub fn happened(&self) -> BTreeMap<&'static str, u64> {
+        self.0.state.lock().happened.clone()
     }
 
     /// Records bytes that a receiver read.

@@ -88,6 +88,8 @@ pub(super) struct Switch {
     frozen: BTreeSet<Host>,
     /// Additional latency of all links of a host.
     slow: BTreeMap<Host, Duration>,
+    /// Addresses that a new machine has taken over: that machine, and the hosts that still reach the old one.
+    moved: BTreeMap<Host, (Host, Vec<Host>)>,
     /// For each machine: the number of its newest process, whether that process runs, and whether the machine has
     /// power.
     hosts: BTreeMap<Host, HostState>,
@@ -135,6 +137,7 @@ impl Wire {
             cut: BTreeSet::new(),
             frozen: BTreeSet::new(),
             slow: BTreeMap::new(),
+            moved: BTreeMap::new(),
             hosts: BTreeMap::new(),
             listeners: BTreeMap::new(),
             pipes: BTreeMap::new(),
@@ -190,6 +193,12 @@ impl Wire {
         }
         drop(switch);
         self.changed.notify_waiters();
+    }
+
+    /// New connections to the address of `old` reach `new`, as after a change in DNS. The hosts in `unaware` still
+    /// reach `old`.
+    pub fn move_address(&self, old: Host, new: Host, unaware: &[Host]) {
+        self.state.lock().moved.insert(old, (new, unaware.to_vec()));
     }
 
     // ---- links -----------------------------------------------------------------------------
@@ -373,6 +382,8 @@ impl HostNet {
     /// process listens there.
     async fn open(&self, address: &str) -> io::Result<End> {
         let to = Host::of(address).ok_or_else(|| refused("no such address"))?;
+        let moved = self.wire.lock().moved.get(&to).cloned();
+        let to = moved.filter(|(_, unaware)| !unaware.contains(&self.host)).map_or(to, |(new, _)| new);
         loop {
             let changed = self.wire.changed.notified();
             let round_trip = {

@@ -47,18 +47,21 @@ impl World {
             let site = if profile.two_sites && spares.contains(&host) { spares } else { first_site };
             let members: Vec<(String, Host)> = site.iter().map(|host| (format!("n{}", host.0), *host)).collect();
             let seed = rng.next_u64();
-            let machine = Machine { host, sizes: profile.sizes, speed: profile.disk, bug };
+            let machine =
+                Machine { host, sizes: profile.sizes, speed: profile.disk, has_right_clock: profile.heals, bug };
             nodes.push(SimNode::new(seed, machine, &members, &wire, &trace));
         }
+        // Worlds that heal themselves are long and mostly idle, so frequent polls would be much of their cost.
+        let every = Duration::from_millis(if profile.heals { 50 } else { 2 });
         for node in &nodes {
-            tokio::spawn(node.clone().supervise());
+            tokio::spawn(node.clone().supervise(every));
         }
         let invariants = Invariants::new(trace.clone());
         let name = "simulated".parse().expect("a valid name");
         let world =
             Arc::new(World { profile, bad_disk: Default::default(), bug, wire, trace, invariants, nodes, name });
         // These checks know groups only by their ids, which are unique only within one cluster.
-        if !world.profile.two_sites {
+        if !world.profile.two_sites && !world.profile.heals {
             tokio::spawn(world.clone().watch());
         }
         world

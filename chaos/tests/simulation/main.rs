@@ -8,6 +8,7 @@
 mod adapters;
 mod disasters;
 mod fatal;
+mod healing;
 
 use std::process::{Command, Output, Stdio};
 

@@ -13,6 +13,7 @@ mod client;
 pub mod disasters;
 mod faults;
 mod flood;
+pub mod healing;
 mod history;
 mod keeper;
 mod machine;

@@ -53,6 +53,9 @@ pub struct Args {
 /// failed.
 const FOUND: i32 = 10;
 
+/// Precedes the counts in the output of a seed, which have the form `KIND=COUNT`.
+const HAPPENED: &str = ": happened: ";
+
 pub fn run(args: Args) -> anyhow::Result<()> {
     match (args.seed, args.seeds.clone()) {
         (Some(seed), _) => one(seed, &args),
@@ -86,6 +89,10 @@ fn one(seed: u64, args: &Args) -> anyhow::Result<()> {
         },
     );
     let simulated = outcome.simulated.as_secs_f64();
+    if !outcome.happened.is_empty() {
+        let counts: Vec<String> = outcome.happened.iter().map(|(kind, count)| format!("{kind}={count}")).collect();
+        println!("seed {seed}{HAPPENED}{}", counts.join(" "));
+    }
     match outcome.verdict {
         Ok(verdict) => {
             println!("seed {seed}: {simulated:.1} s simulated, {} events; {verdict}", outcome.events);
@@ -155,6 +162,8 @@ async fn many(seeds: Range<u64>, args: &Args) -> anyhow::Result<()> {
     let begun = Instant::now();
     let total = seeds.end.saturating_sub(seeds.start);
     let (mut done, mut failed, mut slowest) = (0u64, BTreeMap::new(), (Duration::ZERO, 0));
+    // For each kind of event: how often it happened, and in how many worlds.
+    let mut happened: BTreeMap<String, (u64, u64)> = BTreeMap::new();
     let mut left = seeds.clone();
     let mut running = JoinSet::new();
     let mut reported_at = Instant::now();
@@ -172,6 +181,10 @@ async fn many(seeds: Range<u64>, args: &Args) -> anyhow::Result<()> {
         let one = one.context("the task of a seed panicked")?;
         done += 1;
         slowest = slowest.max((one.took, one.seed));
+        for (kind, count) in counts_in(&one.output) {
+            let (times, worlds) = happened.entry(kind.to_owned()).or_default();
+            (*times, *worlds) = (*times + count, *worlds + 1);
+        }
         if !one.ok {
             println!("{}", one.output.trim_end());
             failed.insert(one.seed, one.took);
@@ -180,6 +193,9 @@ async fn many(seeds: Range<u64>, args: &Args) -> anyhow::Result<()> {
             reported_at = Instant::now();
             println!("    {done} of {total} seeds, {} failed, {:.0} s", failed.len(), begun.elapsed().as_secs_f64());
         }
+    }
+    for (kind, (times, worlds)) in happened {
+        println!("{kind}: {times} times, in {worlds} worlds");
     }
     for seed in failed.keys() {
         println!("failed: {}", replay(*seed, args));
@@ -195,6 +211,11 @@ async fn many(seeds: Range<u64>, args: &Args) -> anyhow::Result<()> {
     );
     ensure!(failed.is_empty(), "{} of {done} seeds failed", failed.len());
     Ok(())
+}
+
+fn counts_in(output: &str) -> impl Iterator<Item = (&str, u64)> {
+    let counts = output.lines().filter_map(|line| line.split_once(HAPPENED)).flat_map(|(_, counts)| counts.split(' '));
+    counts.filter_map(|count| count.split_once('=')).filter_map(|(kind, count)| Some((kind, count.parse().ok()?)))
 }
 
 async fn child(seed: u64, mut command: Command, timeout: Duration) -> Done {
