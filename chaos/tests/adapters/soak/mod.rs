@@ -9,6 +9,7 @@
 
 mod clients;
 mod faults;
+mod healing;
 mod history;
 
 use std::path::Path;
@@ -70,11 +71,7 @@ async fn random_faults_lose_no_write_and_skip_no_event() {
     }
 
     println!("    {:.0?}: {rounds} rounds, {injected} faults, {}", began.elapsed(), clients.stop().await);
-    // A supervisor restarts an adapter that panics, and a node survives a panic in a call. Only the logs show these.
-    for (name, log) in logs(&deployment) {
-        let log = std::fs::read_to_string(log).unwrap();
-        assert_eq!(log.lines().find(|line| line.contains("panicked")), None, "in the log of {name}");
-    }
+    assert_no_panic(&deployment);
     drop(keep_logs);
     deployment.stop().await;
 }
@@ -104,6 +101,14 @@ async fn compare_and_compact(deployment: &Deployment, revision: i64) {
         answer.err().is_none_or(|status| status.message().contains("compacted"))
     })
     .await;
+}
+
+/// A supervisor restarts an adapter that panics, and a node survives a panic in a call. Only the logs show these.
+fn assert_no_panic(deployment: &Deployment) {
+    for (name, log) in logs(deployment) {
+        let log = std::fs::read_to_string(log).unwrap();
+        assert_eq!(log.lines().find(|line| line.contains("panicked")), None, "in the log of {name}");
+    }
 }
 
 /// The name and the log file of every node and adapter.
