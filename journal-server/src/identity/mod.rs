@@ -46,9 +46,10 @@ impl FromStr for ClusterId {
 /// Why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    #[error("cannot use the data directory {dir}: {error}")]
+    #[error("cannot use {path}: {error}")]
     Unusable {
-        dir: PathBuf,
+        /// The data directory, or the file or directory in it.
+        path: PathBuf,
         #[source]
         error: io::Error,
     },
@@ -75,6 +76,10 @@ pub enum IdentityError {
     LostGroup { dir: PathBuf, group: JournalId, group_dir: PathBuf },
 }
 
+fn unusable(path: &Path) -> impl FnOnce(io::Error) -> IdentityError {
+    move |error| IdentityError::Unusable { path: path.to_owned(), error }
+}
+
 /// An exclusive lock on the data directory.
 #[derive(Debug)]
 pub struct DirLock {
@@ -85,13 +90,13 @@ impl DirLock {
     /// Takes the lock, and creates the directory if needed. The lock is released when the process exits, even after a
     /// crash.
     pub fn take(dir: &Path) -> Result<DirLock, IdentityError> {
-        let unusable = |error| IdentityError::Unusable { dir: dir.to_owned(), error };
-        std::fs::create_dir_all(dir).map_err(unusable)?;
-        let file = File::options().create(true).truncate(false).write(true).open(dir.join("lock")).map_err(unusable)?;
+        std::fs::create_dir_all(dir).map_err(unusable(dir))?;
+        let path = dir.join("lock");
+        let file = File::options().create(true).truncate(false).write(true).open(&path).map_err(unusable(&path))?;
         match file.try_lock() {
             Ok(()) => Ok(DirLock { _file: file }),
             Err(TryLockError::WouldBlock) => Err(IdentityError::InUse(dir.to_owned())),
-            Err(TryLockError::Error(error)) => Err(unusable(error)),
+            Err(TryLockError::Error(error)) => Err(unusable(&path)(error)),
         }
     }
 }
@@ -113,27 +118,27 @@ struct Inner {
 impl Identity {
     /// Reads the data directory, or creates a new node in an empty one. Blocks.
     pub fn open(env: Env, dir: &Path) -> Result<Identity, IdentityError> {
-        let unusable = |error| IdentityError::Unusable { dir: dir.to_owned(), error };
-        env.fs.create_dir(dir).map_err(unusable)?;
+        env.fs.create_dir(dir).map_err(unusable(dir))?;
         let path = dir.join("node");
         let file = match NodeFile::load_and_repair(&*env.fs, &path) {
             Ok(file) => retired::finish(&env, dir, file)?,
             Err(NodeFileError::Io(error)) if error.kind() == io::ErrorKind::NotFound => {
-                if holds(&env, &dir.join("groups"), |_| true).map_err(unusable)? {
+                let groups = dir.join("groups");
+                if holds(&env, &groups, |_| true).map_err(unusable(&groups))? {
                     return Err(IdentityError::NoNodeFile { dir: dir.to_owned() });
                 }
                 let file = NodeFile::new(draw_node_id(&env));
-                file.store(&*env.fs, &path).map_err(unusable)?;
+                file.store(&*env.fs, &path).map_err(unusable(&path))?;
                 file
             }
-            Err(NodeFileError::Io(error)) => return Err(unusable(error)),
+            Err(NodeFileError::Io(error)) => return Err(unusable(&path)(error)),
             Err(error) => return Err(IdentityError::NodeFile { path, error }),
         };
         for group in file.groups.keys() {
             let group_dir = group_dir(dir, *group);
             // Require a segment, not just any file. A directory whose log is lost may still contain `lost+found` or an
             // unfinished spare segment.
-            if !holds(&env, &group_dir, journal_log::is_segment).map_err(unusable)? {
+            if !holds(&env, &group_dir, journal_log::is_segment).map_err(unusable(&group_dir))? {
                 return Err(IdentityError::LostGroup { dir: dir.to_owned(), group: *group, group_dir });
             }
         }
@@ -263,5 +268,19 @@ fn draw_node_id(env: &Env) -> NodeId {
             0 => continue,
             id => return NodeId(id),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_error_names_the_file_that_cannot_be_used() {
+        let dir = tempfile::tempdir().unwrap();
+        let lock = dir.path().join("lock");
+        std::fs::create_dir(&lock).unwrap();
+        let error = DirLock::take(dir.path()).unwrap_err().to_string();
+        assert!(error.starts_with(&format!("cannot use {}: ", lock.display())), "{error}");
     }
 }

@@ -53,7 +53,7 @@ pub(super) fn finish(env: &Env, dir: &Path, file: NodeFile) -> Result<NodeFile, 
     match fs.open(&to.join("node")) {
         Ok(_) => {}
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(file),
-        Err(error) => return Err(IdentityError::Unusable { dir: dir.to_owned(), error }),
+        Err(error) => return Err(IdentityError::Unusable { path: to.join("node"), error }),
     }
     let new = NodeFile::new(draw_node_id(env));
     let steps = || {

@@ -248,7 +248,7 @@ mod tests {
             (ErrorKind::InvalidData, ExitReason::DataDir),
         ];
         for (kind, exit) in table {
-            let unusable = IdentityError::Unusable { dir: "/data".into(), error: kind.into() };
+            let unusable = IdentityError::Unusable { path: "/data".into(), error: kind.into() };
             assert_eq!(ExitReason::of(&unusable.into()), exit, "{kind}");
         }
         assert_eq!(ExitReason::of(&IdentityError::InUse("/data".into()).into()), ExitReason::DataDir);
