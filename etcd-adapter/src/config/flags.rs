@@ -462,8 +462,16 @@ pub fn collect(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> 
     }
     let unknown =
         environment.keys().filter(|name| name.starts_with("ETCD_") && !known().any(|known| variable(known) == **name));
-    given.ignored.extend(unknown.cloned());
+    given.ignored.extend(unknown.filter(|name| !is_service_link(name, environment)).cloned());
     (given, file_text)
+}
+
+/// Whether Kubernetes has set this variable. A Service named `etcd` puts `ETCD_SERVICE_HOST`, `ETCD_PORT` and more into
+/// every pod of its namespace.
+fn is_service_link(name: &str, environment: &BTreeMap<String, String>) -> bool {
+    let services = environment.keys().filter_map(|variable| variable.strip_suffix("_SERVICE_HOST"));
+    let mut rests = services.filter_map(|service| name.strip_prefix(service));
+    rests.any(|rest| rest.starts_with("_SERVICE_") || rest.starts_with("_PORT"))
 }
 
 /// The text of the configuration file, and its values.

@@ -110,6 +110,13 @@ fn the_examples_of_the_docs_are_valid() {
 }
 
 #[test]
+fn the_variables_of_a_kubernetes_service_cause_no_warning() {
+    let names = ["ETCD_SERVICE_HOST", "ETCD_SERVICE_PORT_CLIENT", "ETCD_PORT", "ETCD_PORT_2379_TCP_ADDR", "ETCD_NAEM"];
+    let environment = names.map(|name| (name.to_owned(), "1".to_owned()));
+    assert_eq!(Config::load(["etcd-adapter", "--ephemeral"], environment.into()).unwrap().ignored, ["ETCD_NAEM"]);
+}
+
+#[test]
 fn flags_of_older_kubeadm_mean_the_same() {
     let of = |flags: &[&str]| load(&[&["--ephemeral"], flags].concat()).map(|config| config.progress_interval);
     let old = "--experimental-watch-progress-notify-interval=5s";
