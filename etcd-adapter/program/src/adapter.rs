@@ -60,7 +60,7 @@ pub fn print_version() {
         other => other,
     };
     println!("etcd Version: {VERSION}");
-    println!("Git SHA: {}", env!("CARGO_PKG_VERSION"));
+    println!("Git SHA: {}", journal_service::command_line::RELEASE);
     println!("Go Version: none");
     println!("Go OS/Arch: {}/{architecture}", std::env::consts::OS);
 }

@@ -1,9 +1,16 @@
-//! What the command lines of all programs share: shell completions, and examples in the help.
+//! What the command lines of all programs share: the version, shell completions, and examples in the help.
 
 use std::io::Write;
 
 use clap::{Arg, ArgMatches, Command, value_parser};
 use clap_complete::Shell;
+
+/// What `--version` prints. `make dist` sets the variable to the version and the commit. Other builds leave it unset,
+/// because a value that changes with each commit would recompile every crate above this one.
+pub const RELEASE: &str = match option_env!("BUILD_RELEASE") {
+    Some(release) => release,
+    None => concat!(env!("CARGO_PKG_VERSION"), "+dev"),
+};
 
 /// The name of the subcommand that prints shell completions.
 pub const COMPLETIONS: &str = "completions";

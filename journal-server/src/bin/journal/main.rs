@@ -27,7 +27,7 @@ mod verify;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use journal_service::command_line::{completions, print_completions};
+use journal_service::command_line::{RELEASE, completions, print_completions};
 
 use connect::Connection;
 
@@ -37,7 +37,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 #[derive(Parser)]
 #[command(
     name = "journal",
-    version,
+    version = RELEASE,
     about = "Operate, monitor and repair a journal cluster",
     after_help = exit::HELP,
     after_long_help = exit::HELP,
