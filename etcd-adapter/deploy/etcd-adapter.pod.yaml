@@ -1,5 +1,5 @@
 # An adapter as a static pod: /etc/kubernetes/manifests/etcd-adapter.yaml. Set this machine's name and addresses, the
-# journal's nodes, and an image that has the program; there is no published one. See docs/operations/kubeadm.md.
+# journal's nodes, and the image's registry. See docs/operations/kubeadm.md.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -13,32 +13,40 @@ spec:
   hostNetwork: true
   priorityClassName: system-node-critical
   securityContext:
+    # The package's user `etcd-adapter`, so that the pod and the service can use each other's files.
+    runAsUser: 60741
+    runAsGroup: 60741
+    runAsNonRoot: true
     seccompProfile:
       type: RuntimeDefault
   containers:
   - name: etcd-adapter
-    image: registry.example.org/etcd-adapter:0.1.0
+    image: localhost/journal:0.1.0
+    securityContext:
+      allowPrivilegeEscalation: false
+      readOnlyRootFilesystem: true
+      capabilities: {drop: [ALL]}
     command:
     - etcd-adapter
     - --name=cp1
     - --data-dir=/run/etcd-adapter
     - --journal-endpoints=10.0.0.1:7400,10.0.0.2:7400,10.0.0.3:7400
-    - --journal-ca-file=/etc/etcd-adapter/journal-ca.crt
-    - --journal-cert-file=/etc/etcd-adapter/journal.crt
-    - --journal-key-file=/etc/etcd-adapter/journal.key
+    - --journal-ca-file=/etc/etcd-adapter/ca.crt
+    - --journal-cert-file=/etc/etcd-adapter/tls.crt
+    - --journal-key-file=/etc/etcd-adapter/tls.key
     - --listen-client-urls=https://127.0.0.1:2379
     - --advertise-client-urls=https://127.0.0.1:2379
     - --listen-peer-urls=https://10.0.0.11:2380
     - --initial-advertise-peer-urls=https://10.0.0.11:2380
     - --initial-cluster=cp1=https://10.0.0.11:2380,cp2=https://10.0.0.12:2380,cp3=https://10.0.0.13:2380
     # The peer certificate must name the host of this adapter's peer URL, and no client's certificate may.
-    - --peer-cert-file=/etc/etcd-adapter/peer.crt
-    - --peer-key-file=/etc/etcd-adapter/peer.key
+    - --peer-cert-file=/etc/etcd-adapter/tls.crt
+    - --peer-key-file=/etc/etcd-adapter/tls.key
     - --peer-trusted-ca-file=/etc/etcd-adapter/ca.crt
-    - --cert-file=/etc/etcd-adapter/server.crt
-    - --key-file=/etc/etcd-adapter/server.key
+    - --cert-file=/etc/etcd-adapter/kubeadm/server.crt
+    - --key-file=/etc/etcd-adapter/kubeadm/server.key
     - --client-cert-auth=true
-    - --trusted-ca-file=/etc/etcd-adapter/ca.crt
+    - --trusted-ca-file=/etc/etcd-adapter/kubeadm/ca.crt
     - --listen-metrics-urls=http://127.0.0.1:2381
     - --watch-progress-notify-interval=5s
     # Both probes are answered from the start. There is no startupProbe, because a replay of the journal may take longer
@@ -61,6 +69,7 @@ spec:
   volumes:
   - name: certificates
     hostPath: {path: /etc/etcd-adapter, type: Directory}
-  # The store is in memory and outlives the pod. Anything that it lacks is replayed from the journal.
+  # The store is in memory and outlives the pod. Anything that it lacks is replayed from the journal. The package
+  # makes the directory at each boot.
   - name: store
-    hostPath: {path: /run/etcd-adapter, type: DirectoryOrCreate}
+    hostPath: {path: /run/etcd-adapter, type: Directory}

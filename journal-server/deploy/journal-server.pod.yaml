@@ -1,6 +1,6 @@
 # A journal node as a static pod: /etc/kubernetes/manifests/journal-server.yaml. It uses the same configuration,
-# certificates and data as the systemd service (docs/operations/install.md). Set an image that has the program; there is no
-# published one.
+# certificates and data as the systemd service (docs/operations/install.md). Set the image's registry, and
+# what /etc/default/journal says about this node.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -14,12 +14,27 @@ spec:
   priorityClassName: system-node-critical
   # Longer than --drain-timeout, the time that clients get to move to another node.
   terminationGracePeriodSeconds: 60
+  securityContext:
+    # The package's user `journal`, so that the pod and the service can use each other's files.
+    runAsUser: 60740
+    runAsGroup: 60740
+    runAsNonRoot: true
+    seccompProfile:
+      type: RuntimeDefault
   containers:
   - name: journal-server
-    image: registry.example.org/journal-server:0.1.0
+    image: localhost/journal:0.1.0
+    securityContext:
+      allowPrivilegeEscalation: false
+      readOnlyRootFilesystem: true
+      capabilities: {drop: [ALL]}
     command:
     - journal-server
     - --config=/etc/journal/journal.toml
+    - --name=a
+    - --initial-cluster=a=10.0.0.1:7400,b=10.0.0.2:7400,c=10.0.0.3:7400
+    # For the probes.
+    - --metrics-listen=127.0.0.1:7401
     # /livez also succeeds while a node waits for its cluster, repairs a log, or has no leader.
     livenessProbe:
       httpGet: {host: 127.0.0.1, port: 7401, path: /livez}
@@ -40,4 +55,4 @@ spec:
     hostPath: {path: /etc/journal, type: Directory}
   # The node's durable data. Put it on a disk of its own, with ext4 or xfs.
   - name: data
-    hostPath: {path: /var/lib/journal, type: DirectoryOrCreate}
+    hostPath: {path: /var/lib/journal, type: Directory}

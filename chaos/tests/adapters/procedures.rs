@@ -54,7 +54,7 @@ async fn the_pages_on_backup_and_lost_majority_work_as_written() {
     old.kill9();
 
     let unit = read("etcd-adapter/deploy/etcd-archiver.service");
-    let unit = unit.split("ExecStart=/usr/local/bin/").nth(1).unwrap().split("\n#").next().unwrap();
+    let unit = unit.split("ExecStart=/usr/bin/").nth(1).unwrap().split("\n#").next().unwrap();
     let _archiver = operator.spawn(unit, "archiver.log");
     operator.run("Save a snapshot");
     put(&cluster, &first, "b").await;
@@ -176,7 +176,9 @@ impl Operator {
             ("127.0.0.1:2399", spare_port(1)),
             ("s3://backup/prod", text(dir.join("archive"))),
             ("/var/cache/etcd-archiver", text(dir.into())),
-            ("/etc/etcd-archiver/", String::new()),
+            ("/etc/etcd-archiver/ca.crt", "ca.pem".into()),
+            ("/etc/etcd-archiver/tls.crt", "archiver.pem".into()),
+            ("/etc/etcd-archiver/tls.key", "archiver.key".into()),
             ("/var/lib/journal", text(cluster.node(2).dir())),
             ("/run/etcd-adapter", text(adapters[0].dir())),
             ("--fence true", "--fence true --wait 0s".into()),

@@ -99,13 +99,24 @@ fn the_flags_of_kubeadm_are_understood() {
 
 #[test]
 fn the_examples_of_the_docs_are_valid() {
-    for name in ["etcd-adapter.service", "etcd-adapter.pod.yaml"] {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy").join(name);
-        let text = std::fs::read_to_string(path).unwrap();
-        let words = text.lines().filter(|line| !line.trim_start().starts_with('#')).flat_map(str::split_whitespace);
-        let flags: Vec<_> = words.filter(|word| word.starts_with("--")).collect();
-        let config = load(&flags).unwrap_or_else(|error| panic!("{name}: {error}"));
-        assert!(flags.len() > 9 && config.ignored.is_empty(), "{name}: {:?}", config.ignored);
+    let read = |path: &str| std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).unwrap();
+    let pod = read("deploy/etcd-adapter.pod.yaml");
+    let flags: Vec<_> = pod.split_whitespace().filter(|word| word.starts_with("--")).collect();
+    let config = load(&flags).unwrap();
+    assert!(flags.len() > 9 && config.ignored.is_empty(), "{:?}", config.ignored);
+
+    // The unit's variables, and then those that each page adds to /etc/default/journal.
+    let mut environment = BTreeMap::new();
+    for path in ["deploy/etcd-adapter.service", "../docs/operations/install.md", "../docs/operations/kubeadm.md"] {
+        let text = read(path);
+        let lines = text.lines().map(|line| line.trim().trim_start_matches("Environment="));
+        let variables = lines.filter(|line| line.starts_with("ETCD_") || line.starts_with("JOURNAL_"));
+        environment
+            .extend(variables.filter_map(|line| line.split_once('=')).map(|(k, v)| (k.to_owned(), v.to_owned())));
+        if path.ends_with(".md") {
+            let config = Config::load(["etcd-adapter"], environment.clone()).unwrap();
+            assert!(config.ignored.is_empty() && config.peers.listen.len() == 1, "{path}: {:?}", config.ignored);
+        }
     }
 }
 
