@@ -1,11 +1,11 @@
 # The project's commands. `make` alone lists them.
 #
 # Build output goes to CARGO_TARGET_DIR if that is set, else to ./target. Apart from that, these commands write only to
-# the caches that the scripts in .ci name, and to the cluster's own directory (DIR).
+# the caches that the scripts in .ci name, to the cluster's own directory (DIR), and to dist.
 
 SHELL := /bin/sh
 .DEFAULT_GOAL := help
-.PHONY: help run release test t test-all test-kubernetes soak figures verify fix prepare
+.PHONY: help run release dist docs test t test-all test-kubernetes soak figures verify fix prepare
 
 export TARGET := $(abspath $(or $(CARGO_TARGET_DIR),target))
 CARGO ?= cargo
@@ -33,11 +33,23 @@ run: prepare ## build, start three nodes and an adapter on this machine, stop th
 	@echo "==> starting a cluster of three nodes, and an adapter on port 2379; its data stays in $(DIR)"
 	@exec "$(TARGET)/debug/local-cluster" --adapters 1 --dir "$(DIR)" $(ARGS)
 
-release: ## build the optimised programs, to install them on other machines
+release: ## build the optimised programs for this machine
 	@.ci/prepare tools
 	@echo "==> building the optimised programs in $(TARGET)/release (RocksDB alone takes a quarter of an hour)"
 	@$(RELEASE) --package journal-server --package etcd-program
 	@ln -f "$(TARGET)/release/etcd-adapter" "$(TARGET)/release/etcd"
+
+dist: ## build a release into dist: archives, packages, images, chart (settings: .ci/dist/common)
+ifeq ($(PROGRAMS),)
+	@.ci/dist/compile amd64 arm64
+	@.ci/dist/pack "$(TARGET)/dist/amd64" "$(TARGET)/dist/arm64"
+else
+	@.ci/dist/pack "$(PROGRAMS)"
+endif
+	@[ -z "$$COSIGN_KEY" ] || .ci/dist/sign
+
+docs: ## build the docs into a site with search, and check its links
+	@.ci/site
 
 test: prepare ## the tests to run after a change; they need nothing that `make run` does not
 	@.ci/test

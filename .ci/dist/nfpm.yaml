@@ -1,0 +1,42 @@
+# The .deb and the .rpm. `pack` runs nfpm in an unpacked release archive, and sets the variables.
+name: journal
+version: ${VERSION}
+arch: ${ARCHITECTURE}
+section: database
+maintainer: The journal authors
+homepage: ${REPOSITORY}
+license: Apache-2.0
+description: |-
+  replicated journal, and an etcd for Kubernetes that runs on it
+  The programs journal-server, journal and etcd-adapter, with systemd units.
+  Installing or upgrading the package starts and restarts nothing.
+overrides:
+  deb:
+    depends: ["libc6 (>= ${GLIBC})", systemd]
+  rpm:
+    depends: ["glibc >= ${GLIBC}", systemd]
+rpm:
+  buildhost: localhost
+scripts:
+  postinstall: ../after-install
+  preremove: ../before-removal
+contents:
+  - {src: bin/*, dst: /usr/bin/}
+  - {src: deploy/*.service, dst: /usr/lib/systemd/system/}
+  - {src: deploy/journal.sysusers, dst: /usr/lib/sysusers.d/journal.conf}
+  - {src: deploy/journal.tmpfiles, dst: /usr/lib/tmpfiles.d/journal.conf}
+  - {src: deploy/journal.toml, dst: /etc/journal/journal.toml, type: config|noreplace}
+  - {dst: /etc/etcd-adapter, type: dir}
+  - {dst: /etc/etcd-archiver, type: dir}
+  - {src: completions/bash/*, dst: /usr/share/bash-completion/completions/}
+  - {src: completions/fish/*, dst: /usr/share/fish/vendor_completions.d/}
+  - {src: completions/zsh/*, dst: /usr/share/zsh/vendor-completions/, packager: deb}
+  - {src: completions/zsh/*, dst: /usr/share/zsh/site-functions/, packager: rpm}
+  - {src: LICENSE, dst: /usr/share/doc/journal/copyright}
+  - {src: NOTICES, dst: /usr/share/doc/journal/}
+  - {src: sbom.cdx.json, dst: /usr/share/doc/journal/}
+  - {src: deploy/journal.example.toml, dst: /usr/share/doc/journal/}
+  - {src: deploy/roll-out, dst: /usr/share/journal/}
+  - {src: deploy/*.pod.yaml, dst: /usr/share/journal/}
+  - {src: deploy/*.alerts.yaml, dst: /usr/share/journal/}
+  - {src: deploy/*.dashboard.json, dst: /usr/share/journal/}
