@@ -240,6 +240,9 @@ fn appended_files() -> Options {
     table.set_block_size(APPENDED_BLOCK_BYTES);
     files.set_block_based_table_factory(&table);
     files.set_compression_type(DBCompressionType::Lz4);
+    // A negative level is LZ4's acceleration. With 4, a start is a fifth shorter and the files are 1 % larger. Higher
+    // values only make the files larger.
+    files.set_compression_options(-14, -4, 0, 0);
     files
 }
 
