@@ -17,11 +17,11 @@ use proto::{JournalName, Position};
 
 use crate::{Node, fill_and_checkpoint};
 
-fn name() -> JournalName {
+pub fn name() -> JournalName {
     "audit".parse().unwrap()
 }
 
-fn replacement() -> NewFilling {
+pub fn replacement() -> NewFilling {
     NewFilling {
         name: name(),
         policy: TrimPolicy::Free,
@@ -35,19 +35,19 @@ fn replacement() -> NewFilling {
     }
 }
 
-fn reason<T>(result: Result<T, Error>) -> Option<Reason> {
+pub fn reason<T>(result: Result<T, Error>) -> Option<Reason> {
     match result {
         Err(Error::Refused(refusal)) => Some(refusal.reason),
         _ => None,
     }
 }
 
-fn connector() -> Arc<TcpConnector> {
+pub fn connector() -> Arc<TcpConnector> {
     Arc::new(TcpConnector::new(None, false).unwrap())
 }
 
 /// The entries that are not empty.
-async fn entries(journal: &dyn Journal) -> Vec<TailEntry> {
+pub async fn entries(journal: &dyn Journal) -> Vec<TailEntry> {
     let Description { start, tail, .. } = journal.describe().await.unwrap();
     let (mut runs, mut entries) = (journal.tail(start).await.unwrap(), Vec::new());
     loop {

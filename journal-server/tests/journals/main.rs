@@ -1,9 +1,10 @@
-//! The life of journals on one real node: checkpoints, fillings, closing and salvage.
+//! The life of journals on real nodes: checkpoints, fillings, closing, salvage and retirement.
 
 #![allow(clippy::unwrap_used)]
 
 mod checkpoints;
 mod fillings;
+mod retirement;
 
 use std::net::TcpListener;
 use std::process::{Child, Command, Output};
