@@ -9,7 +9,8 @@ use proto::metric::Metric;
 const SECTIONS: [(&str, &str, &[&[Metric]]); 7] = [
     (
         "Journal node",
-        "`journal` is a journal's id: 0 for the catalogue, and `checkpoints` for all checkpoints together.",
+        "`journal` is a journal's id: 0 for the catalogue, `checkpoints` for all checkpoints together, and `retired` \
+         for retired logs.",
         &[journal_server::process::metrics::NODE, journal_log::METRICS],
     ),
     (
