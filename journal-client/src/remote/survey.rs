@@ -149,24 +149,25 @@ impl Survey {
     }
 
     fn lost_of(&self, members: &Members) -> Result<Vec<NamedNode>, String> {
-        let votes = |node: &&NamedNode| members.voters.iter().any(|set| set.node_ids.contains(&node.node_id));
-        let (mut gone, mut silent, mut others) = (Vec::new(), Vec::new(), Vec::new());
-        for voter in members.nodes.iter().filter(votes) {
-            match self.at(voter) {
-                _ if self.has_answered(voter.node_id) => others.push(format!("{} has its data", voter.name)),
-                Ok(_) => gone.push(voter),
+        let sets = || members.voters.iter().map(|set| &set.node_ids);
+        let (mut gone, mut silent, mut others) = (Vec::new(), BTreeSet::new(), Vec::new());
+        for node in &members.nodes {
+            let votes = sets().any(|set| set.contains(&node.node_id));
+            match self.at(node) {
+                _ if self.has_answered(node.node_id) => others.push(format!("{} has its data", node.name)),
+                Ok(_) => gone.extend(votes.then_some(node)),
                 Err(why) => {
-                    silent.push(voter);
+                    silent.insert(&node.address);
                     others.push(why);
                 }
             }
         }
-        let twice = |nodes: &[&NamedNode], set: &[u64]| 2 * nodes.iter().filter(|it| set.contains(&it.node_id)).count();
-        let sets = || members.voters.iter().map(|set| set.node_ids.as_slice());
-        // During a change, a leader needs a majority of both sets. But silent nodes may have finished the change.
-        let is_lost = sets().any(|set| !set.is_empty() && twice(&gone, set) >= set.len())
-            && sets().all(|set| twice(&silent, set) <= set.len());
-        if !is_lost {
+        // During a change, a leader needs a majority of both sets, so the loss of one is enough.
+        let is_lost =
+            |set: &Vec<u64>| 2 * gone.iter().filter(|it| set.contains(&it.node_id)).count() >= set.len().max(1);
+        // This membership may be outdated. Silent spares may have got the votes of the lost nodes since, and then work
+        // on behind a partition. So the silent members together must be too few for a majority.
+        if !sets().any(is_lost) || sets().any(|set| 2 * silent.len() > set.len()) {
             return Err(format!("a majority of the voters may still have its data: {}", others.join("; ")));
         }
         Ok(gone.into_iter().filter(|voter| !self.has_retired(voter.node_id)).cloned().collect())
@@ -250,6 +251,18 @@ mod tests {
             let refused = lost(nodes).unwrap_err();
             assert!(refused.contains(why), "{refused}");
         }
+    }
+
+    #[test]
+    fn two_silent_spares_may_have_become_the_majority() {
+        let with_spares = |spares: &[u64]| {
+            let mut survivor = survivor();
+            survivor.membership.as_mut().unwrap().nodes.extend(spares.iter().copied().map(named));
+            survivor
+        };
+        assert_eq!(lost([empty(11), empty(12), with_spares(&[4])]), Ok(vec![1, 2]));
+        assert!(lost([empty(11), empty(12), with_spares(&[4, 5])]).unwrap_err().contains("n5 (h:5) does not answer"));
+        assert_eq!(lost([empty(11), empty(12), with_spares(&[4, 5]), empty(14)]), Ok(vec![1, 2]));
     }
 
     #[test]
