@@ -5,7 +5,7 @@
 
 SHELL := /bin/sh
 .DEFAULT_GOAL := help
-.PHONY: help run release dist docs test t test-all test-kubernetes soak figures verify fix prepare
+.PHONY: help run release dist docs test t test-all test-kubernetes test-machines soak figures verify fix prepare
 
 export TARGET := $(abspath $(or $(CARGO_TARGET_DIR),target))
 CARGO ?= cargo
@@ -65,7 +65,14 @@ test-all: ## what CI runs: also lints, long tests, and other people's programs, 
 test-kubernetes: prepare ## Kubernetes' own control plane on adapters (needs Go; the first build takes minutes)
 	@chaos/peers/kubernetes/build >/dev/null
 	@$(CARGO) build --workspace --locked --bins --test kubernetes
-	@exec $(CARGO) test --workspace --locked --test kubernetes -- --include-ignored --test-threads=1 --nocapture
+	@$(CARGO) test --workspace --locked --test kubernetes -- --include-ignored --test-threads=1 --nocapture
+	@$(MAKE) --no-print-directory test-machines
+
+test-machines: ## its last part: installs the release in dist on kubeadm clusters (needs root, and `make dist` first)
+	@chaos/machines/chart
+	@chaos/machines/drop-in
+	@chaos/machines/packages new
+	@chaos/machines/packages existing
 
 soak: prepare ## the randomized tests, for hours: crash cases, simulation seeds, cluster faults
 	@.ci/soak

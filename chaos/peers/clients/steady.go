@@ -2,11 +2,16 @@ package main
 
 import (
 	"context"
+	"crypto/tls"
+	"crypto/x509"
 	"encoding/json"
+	"flag"
 	"fmt"
 	"os"
+	"os/signal"
 	"strconv"
 	"sync"
+	"syscall"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -18,6 +23,31 @@ const (
 	// The timeout of each call, long enough for a failover or a restart of the servers.
 	steadyTimeout = 30 * time.Second
 )
+
+var (
+	steadyPause        = flag.Duration("pause", time.Millisecond, "the `TIME` between two calls of one steady client")
+	steadyLinearizable = flag.Bool("linearizable", false, "no serializable reads: behind a load balancer they may go back")
+	steadyCertificates = flag.String("certificates", "", "a `DIR` with ca.crt, tls.crt and tls.key for the steady load")
+)
+
+// clientTLS returns nil if no certificates are given.
+func clientTLS() *tls.Config {
+	dir := *steadyCertificates
+	if dir == "" {
+		return nil
+	}
+	pair, err := tls.LoadX509KeyPair(dir+"/tls.crt", dir+"/tls.key")
+	if err != nil {
+		panic(err)
+	}
+	authority, err := os.ReadFile(dir + "/ca.crt")
+	if err != nil {
+		panic(err)
+	}
+	roots := x509.NewCertPool()
+	roots.AppendCertsFromPEM(authority)
+	return &tls.Config{Certificates: []tls.Certificate{pair}, RootCAs: roots}
+}
 
 // report holds the results of a steady run. Failed calls are only counted, because only the test that injects the
 // faults knows how many failures are acceptable.
@@ -52,21 +82,25 @@ func (r *report) call(count, failed *int, began time.Time, err error) {
 	r.LongestMs = max(r.LongestMs, time.Since(began).Milliseconds())
 }
 
-// steady reads, writes, watches and renews a lease for the given time, as an API server does. Each activity has its own
-// client, which retries only requests that are safe to repeat. Once the servers answer, steady prints the line
-// "steady".
+// steady reads, writes, watches and renews a lease, as an API server does, for the given time or until SIGTERM. Each
+// activity has its own client, which retries only requests that are safe to repeat. Once the servers answer, steady
+// prints the line "steady".
 func steady(endpoints []string, duration time.Duration) bool {
 	ctx, cancel := context.WithTimeout(context.Background(), duration+2*steadyTimeout)
 	defer cancel()
+	secure := clientTLS()
 	newClient := func() *clientv3.Client {
-		client, err := clientv3.New(clientv3.Config{Endpoints: endpoints, DialTimeout: 10 * time.Second, Context: ctx})
+		client, err := clientv3.New(clientv3.Config{Endpoints: endpoints, DialTimeout: 10 * time.Second, Context: ctx, TLS: secure})
 		if err != nil {
 			panic(err)
 		}
 		return client
 	}
 	report := &report{Problems: []string{}}
-	until := time.Now().Add(duration)
+	signalled, release := signal.NotifyContext(ctx, syscall.SIGTERM)
+	defer release()
+	until, finish := context.WithTimeout(signalled, duration)
+	defer finish()
 	begin, err := newClient().Put(ctx, "steady/begin", "")
 	if err != nil {
 		fmt.Fprintln(os.Stderr, err)
@@ -108,11 +142,11 @@ func steady(endpoints []string, duration time.Duration) bool {
 	return len(report.Problems) == 0
 }
 
-func steadyReads(ctx context.Context, client *clientv3.Client, report *report, until time.Time) {
+func steadyReads(ctx context.Context, client *clientv3.Client, report *report, until context.Context) {
 	newest := int64(0)
-	for n := 0; time.Now().Before(until); n++ {
+	for n := 0; until.Err() == nil; n++ {
 		var ops []clientv3.OpOption
-		if n%2 == 1 {
+		if n%2 == 1 && !*steadyLinearizable {
 			ops = append(ops, clientv3.WithSerializable())
 		}
 		began := time.Now()
@@ -126,15 +160,15 @@ func steadyReads(ctx context.Context, client *clientv3.Client, report *report, u
 			}
 			newest = max(newest, got.Header.Revision)
 		}
-		time.Sleep(time.Millisecond)
+		time.Sleep(*steadyPause)
 	}
 }
 
 // steadyWrites returns the acknowledged values with their revisions. No value is written twice.
-func steadyWrites(ctx context.Context, client *clientv3.Client, report *report, until time.Time, writer int) map[string]int64 {
+func steadyWrites(ctx context.Context, client *clientv3.Client, report *report, until context.Context, writer int) map[string]int64 {
 	acknowledged := map[string]int64{}
 	key := "steady/" + strconv.Itoa(writer)
-	for n := 0; time.Now().Before(until); n++ {
+	for n := 0; until.Err() == nil; n++ {
 		value := fmt.Sprintf("%d/%d", writer, n)
 		began := time.Now()
 		call, cancel := context.WithTimeout(ctx, steadyTimeout)
@@ -144,7 +178,7 @@ func steadyWrites(ctx context.Context, client *clientv3.Client, report *report, 
 		if err == nil {
 			acknowledged[value] = put.Header.Revision
 		}
-		time.Sleep(time.Millisecond)
+		time.Sleep(*steadyPause)
 	}
 	return acknowledged
 }
@@ -180,7 +214,7 @@ func steadyWatch(ctx context.Context, client *clientv3.Client, report *report, f
 	return seen
 }
 
-func steadyLease(ctx context.Context, client *clientv3.Client, report *report, until time.Time) {
+func steadyLease(ctx context.Context, client *clientv3.Client, report *report, until context.Context) {
 	lease, err := client.Grant(ctx, 20)
 	if err != nil {
 		report.problem("the lease is not granted: %v", err)
@@ -191,7 +225,6 @@ func steadyLease(ctx context.Context, client *clientv3.Client, report *report, u
 		report.problem("the lease cannot be renewed: %v", err)
 		return
 	}
-	end := time.After(time.Until(until))
 	for {
 		select {
 		case renewal, ok := <-renewals:
@@ -199,7 +232,7 @@ func steadyLease(ctx context.Context, client *clientv3.Client, report *report, u
 				report.problem("the client gave up the lease: %v", renewal)
 				return
 			}
-		case <-end:
+		case <-until.Done():
 			if left, err := client.TimeToLive(ctx, lease.ID); err != nil || left.TTL <= 0 {
 				report.problem("the lease is gone: %v (%v)", left, err)
 			}

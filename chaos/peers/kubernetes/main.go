@@ -45,7 +45,6 @@ var commands = map[string]command{
 	"follow":    {"keep a copy of all config maps, and compare it at the end", follow},
 	"compacted": {"wait until an old version is refused as compacted", compacted},
 	"nodes":     {"simulate nodes until stopped: no container runs, but pods are reported as running", nodes},
-	"kubelet":   {"run the static pods of this machine until stopped, for kubeadm", kubelet},
 	"workload":  {"roll out a deployment, scale it, then delete it and its namespace", workload},
 }
 

@@ -9,7 +9,6 @@
 
 mod addresses;
 mod api;
-mod kubeadm;
 mod lists;
 mod moved;
 mod one_server;

@@ -27,7 +27,7 @@ const EVENT_TTL: Duration = Duration::from_secs(20);
 /// The binaries of Kubernetes.
 #[derive(Debug, Clone)]
 pub struct Programs {
-    /// The directory with kube-apiserver, kube-scheduler, kube-controller-manager, kubeadm and kubectl.
+    /// The directory with kube-apiserver, kube-scheduler, kube-controller-manager and kubectl.
     components: PathBuf,
     /// The binary of the driver. Prebuilt programs come without it.
     client: Option<PathBuf>,
@@ -57,12 +57,6 @@ impl Programs {
         let found = found.with_context(|| format!("cannot run {}", script.display()))?;
         let server = PathBuf::from(String::from_utf8_lossy(&found.stdout).trim());
         Ok(server.parent().map(|components| Programs { components: components.to_owned(), client: None }))
-    }
-
-    /// The paths of all binaries.
-    pub fn all(&self) -> std::io::Result<Vec<PathBuf>> {
-        let components = self.components.read_dir()?.map(|entry| Ok(entry?.path()));
-        components.chain(self.client.clone().map(Ok)).collect()
     }
 }
 
