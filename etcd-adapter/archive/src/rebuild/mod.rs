@@ -33,7 +33,7 @@ use async_trait::async_trait;
 use etcd_adapter::transfer::remote::Dialer;
 use etcd_adapter::transfer::{self, Content, Destination};
 use humantime::format_duration;
-use journal_client::{Cluster, FillingKind, Journal, JournalIdentity, Superseded};
+use journal_client::{Cluster, FillingKind, Journal, JournalIdentity, NamedNode, Superseded};
 use proto::{JournalName, Position};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -467,10 +467,16 @@ impl Outage {
     }
 }
 
-/// The old cluster, and those that it had superseded in turn, as far as retired directories name them.
+/// The old cluster, and those that it had superseded in turn, as far as retired directories name them. Their members
+/// become spares, and so do the empty nodes that answer, because no node remembers the spares if all disks were lost.
 fn superseded(survey: &Survey, old: &Known) -> Superseded {
     let earlier = survey.logs.iter().map(|log| Known::of(&log.description)).filter(|log| old.continues(log));
     let earlier: BTreeSet<String> = earlier.map(|log| log.cluster_id).filter(|id| *id != old.cluster_id).collect();
-    let clusters = std::iter::once(old.cluster_id.clone()).chain(earlier).take(SUPERSEDED_MAX.0).collect();
-    Superseded { clusters, nodes: survey.nodes.members(&old.cluster_id).into_iter().take(SUPERSEDED_MAX.1).collect() }
+    let clusters: Vec<_> = std::iter::once(old.cluster_id.clone()).chain(earlier).take(SUPERSEDED_MAX.0).collect();
+    let members = clusters.iter().rev().flat_map(|cluster| survey.nodes.members(cluster));
+    let empty = survey.nodes.nodes.values().flatten().filter(|node| node.cluster_id.is_empty());
+    let empty = empty.map(|it| NamedNode { node_id: it.node_id, name: it.name.clone(), address: it.address.clone() });
+    // Of several nodes with one address, the last and newest counts.
+    let nodes: BTreeMap<_, _> = members.chain(empty).map(|node| (node.address.clone(), node)).collect();
+    Superseded { nodes: nodes.into_values().take(SUPERSEDED_MAX.1).collect(), clusters }
 }
