@@ -164,14 +164,19 @@ impl Rebuilder {
 
     /// Rebuilds whenever it is needed, for the archiver.
     pub async fn watch(&self, metrics: &Metrics) -> Infallible {
-        let (mut outage, mut reported) = (Outage::default(), None);
+        let (mut outage, mut reported, mut surveyed) = (Outage::default(), None, Instant::now());
         let note_report = |journal: JournalIdentity, text: &str| {
             if is_lossy(text) {
                 metrics.rebuild_loss.store(journal.generation / 1000, Ordering::Relaxed);
             }
         };
         loop {
-            let serving = self.serving(|_| true).await.map(|it| it.identity());
+            let serving = self.serving(|_| true).await;
+            if let Some(serving) = serving.as_ref().filter(|_| surveyed.elapsed() >= self.wait) {
+                self.retire_strays(&Known::of(serving)).await;
+                surveyed = Instant::now();
+            }
+            let serving = serving.map(|it| it.identity());
             // Look for a report, because the instance that rebuilt this journal may be gone, or have no metrics.
             if let Some(journal) = serving.filter(|it| it.generation > 0 && reported != Some(*it))
                 && let Ok(text) = self.report_of(journal).await
@@ -213,6 +218,31 @@ impl Rebuilder {
         }
     }
 
+    /// Retires the nodes that are left in a cluster whose majority is gone, while another cluster serves the journal.
+    /// Such a node formed the cluster of a rebuild, just before the old majority returned. Or it has a volume from before
+    /// an earlier rebuild, which no node remembers. Once it is empty, the working cluster admits it.
+    ///
+    /// A node that may hold a later journal than `serving` stays. For the others, the conditions of a rebuild apply.
+    async fn retire_strays(&self, serving: &Known) {
+        let nodes = self.cluster.admin().survey().await;
+        for cluster in nodes.clusters().into_iter().filter(|cluster| *cluster != serving.cluster_id) {
+            let strays = || nodes.nodes.values().flatten().filter(|node| node.cluster_id == cluster);
+            let mut journals = strays().filter_map(|node| Known::on(node, self.name.as_str()));
+            let is_dead = nodes.without_leader(cluster).is_some_and(|time| time >= self.wait);
+            let Ok(lost) = nodes.lost_voters(cluster) else { continue };
+            if !is_dead || !journals.all(|it| serving.continues(&it)) || self.fence(&lost, Vec::new()).await.is_err() {
+                continue;
+            }
+            for address in nodes.survivors(cluster) {
+                let step = match self.cluster.admin().retire(address, cluster).await {
+                    Ok(()) => format!("retired the node at {address}, which was left in another cluster"),
+                    Err(error) => format!("cannot retire {address}, which is left in another cluster: {error}"),
+                };
+                self.site.on_event(Event::Step(&step));
+            }
+        }
+    }
+
     /// The report in the archive of the rebuild that made the working journal, if there is one.
     pub async fn last_report(&self) -> Option<String> {
         self.report_of(self.serving(|_| true).await?.identity()).await.ok()?
@@ -240,7 +270,7 @@ impl Rebuilder {
             self.tell(outage, &format!("waiting {why}"));
             return Ok(Round::Waiting);
         }
-        self.fence(&survey, &plan).await?;
+        self.fence(&plan.lost, survey.silent()).await?;
         outage.has_begun = true;
         match plan.step {
             Step::Retire(nodes) => {
@@ -319,9 +349,9 @@ impl Rebuilder {
 
     /// The third condition. Answers alone do not prove it, because a machine that was declared dead may run on behind
     /// a partition while another has its name.
-    async fn fence(&self, survey: &Survey, plan: &Plan) -> Result<(), Blocked> {
-        let lost = plan.lost.iter().map(|node| (node.name.clone(), node.address.clone()));
-        for (name, address) in lost.chain(survey.silent()) {
+    async fn fence(&self, lost: &[NamedNode], silent: Vec<(String, String)>) -> Result<(), Blocked> {
+        let lost = lost.iter().map(|node| (node.name.clone(), node.address.clone()));
+        for (name, address) in lost.chain(silent) {
             let answer = timeout(self.timeout * LONG, self.site.fence(&name, &address)).await;
             if let Err(why) = answer.unwrap_or_else(|_| Err("no answer".into())) {
                 return Err(Cause::Fence.because(format!("the fence does not hold for {name} ({address}): {why}")));
@@ -390,7 +420,7 @@ impl Rebuilder {
         if !is_best {
             return Ok(None);
         }
-        self.fence(&now, &plan).await?;
+        self.fence(&plan.lost, now.silent()).await?;
         let report = Report::new(old.identity, chosen, [before, &now], &outage.skipped);
         let began_ms = outage.began_ms.unwrap_or_else(|| self.site.now_ms());
         let loss = Duration::from_millis(began_ms.saturating_sub(report.time_ms));
