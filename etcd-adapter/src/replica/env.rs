@@ -7,6 +7,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use etcd_state::mvcc::Revision;
 use journal_client::{Connector, Journal};
 pub use journal_service::env::{Drive, WallClock};
 use parking_lot::Mutex;
@@ -243,24 +244,40 @@ impl Replays {
     }
 }
 
-/// The state hashes of a one-time replay at positions that its caller has chosen. Each covers the entries below its
-/// position.
+/// The state hashes and revisions of a one-time replay at positions that its caller has chosen. Each covers the entries
+/// below its position.
 #[derive(Clone, Debug, Default)]
-pub struct Hashes(Arc<Mutex<BTreeMap<Position, Option<u128>>>>);
+pub struct Hashes(Arc<Mutex<BTreeMap<Position, Noted>>>);
+
+#[derive(Debug, Default)]
+struct Noted {
+    hash: Option<u128>,
+    revision: Option<Revision>,
+}
 
 impl Hashes {
     pub fn at(positions: impl IntoIterator<Item = Position>) -> Hashes {
-        Hashes(Arc::new(Mutex::new(positions.into_iter().map(|position| (position, None)).collect())))
+        Hashes(Arc::new(Mutex::new(positions.into_iter().map(|position| (position, Noted::default())).collect())))
     }
 
     /// `None` if the replay began after this position.
     pub fn get(&self, position: Position) -> Option<u128> {
-        *self.0.lock().get(&position)?
+        self.0.lock().get(&position)?.hash
     }
 
-    /// Notes the hash at `position`. It holds for all later positions until the next entry.
-    pub(crate) fn note(&self, position: Position, hash: u128) {
-        self.0.lock().range_mut(position..).for_each(|(_, noted)| *noted = Some(hash));
+    /// The revision at this position, or where the replay began if that is later.
+    pub fn revision(&self, position: Position) -> Option<Revision> {
+        self.0.lock().get(&position)?.revision
+    }
+
+    /// Notes the state at `position`. It holds for all later positions until the next entry.
+    pub(crate) fn note(&self, position: Position, hash: u128, revision: Revision) {
+        for (at, noted) in self.0.lock().iter_mut() {
+            if *at >= position {
+                *noted = Noted { hash: Some(hash), revision: Some(revision) };
+            }
+            noted.revision.get_or_insert(revision);
+        }
     }
 }
 

@@ -16,6 +16,7 @@ mod line;
 mod loss;
 pub mod remote;
 
+use std::collections::BTreeSet;
 use std::io::{Read, Seek, Write};
 use std::sync::Arc;
 
@@ -23,7 +24,7 @@ use anyhow::{Context, ensure};
 use bytes::Bytes;
 use etcd_file::{LogEnd, Reader, Stamp, Tail, Writer};
 use etcd_state::checkpoint::{Encoder, Manifest};
-use etcd_state::command::{EntryBody, Hello, LEVEL};
+use etcd_state::command::{Command, EntryBody, Hello, LEVEL, Put};
 use etcd_state::mvcc::{
     At, ContentHash, HashKv, KvHash, Member, MetaKey, Outcome, Refusal, Restore, Revision, Row, State, apply, etcd_row,
 };
@@ -35,8 +36,8 @@ use tokio::task::yield_now;
 pub use self::destination::Destination;
 pub use self::line::Line;
 use crate::config::Config;
-use crate::replica::boot::cluster_id;
 use crate::replica::boot::replay::replay_once;
+use crate::replica::boot::{cluster_id, generation};
 use crate::replica::checkpoint::write::bytes_max;
 use crate::replica::env::Env;
 use crate::replica::partitions::{self, Defaults, InForce};
@@ -117,7 +118,7 @@ impl Content {
         let (state, members) = (restore.finish()?, Vec::new());
         let mut content = Content { state, store, log_end: None, source: None, generation_above: 0, members };
         if let Some(mut log) = log {
-            content.follow(&mut log, done, progress).await?;
+            content.follow(log.by_ref().map(|command| Ok(command?)), done, progress).await?;
             content.log_end = Some(log.log_end());
         }
         // The stamp is void if etcd's log has changed keys since.
@@ -132,12 +133,41 @@ impl Content {
         Ok(content)
     }
 
-    /// Applies the commands of etcd's write-ahead log. The state machine accepts such commands only in the entries of a
-    /// producer (an adapter's session as a writer). So this function begins a temporary producer with a `Hello`, and
+    /// Gives a revision that no client has seen to each key that was written after `revision`. Ends all producers.
+    ///
+    /// This is for writes that may be a deposed leader's. They are kept, because they may also have been acknowledged.
+    /// But the next leader may have given their revisions to other values of the same keys, and a client that has seen
+    /// those would take its copy for the current one.
+    pub async fn renumber_after(&mut self, revision: Revision, now_ms: u64) -> anyhow::Result<()> {
+        let (mut from, mut keys) = (At::start_of(revision + 1), BTreeSet::new());
+        while let Some(rows) = self.rows(&mut from)? {
+            keys.extend(
+                rows.iter().filter_map(|row| self.state.index().live_version(&row.key)).map(|it| it.0.to_vec()),
+            );
+        }
+        if keys.is_empty() {
+            return Ok(());
+        }
+        let Content { state, store, .. } = self;
+        // A fixed list of members would refuse the temporary producer.
+        state.move_to(state.cluster(), state.applied());
+        let raise = generation::first_entry(state.generation() + 1, state.revision(), now_ms);
+        apply(state, state.applied(), &raise, store)?;
+        let (raised, count) = (state.revision(), keys.len());
+        let put = |key: Vec<u8>| Put { key: key.into(), ignore_value: true, ignore_lease: true, ..Put::default() };
+        let puts = keys.into_iter().map(|key| anyhow::Ok(Command::Put(put(key))));
+        self.follow(puts, Done::default(), &mut |_, _| ()).await?;
+        ensure!(self.state.revision() == raised + count as Revision, "some keys could not be given a new revision");
+        self.state.forget(Revision::MAX, usize::MAX);
+        Ok(())
+    }
+
+    /// Applies commands, such as those of etcd's write-ahead log. The state machine accepts them only in the entries of
+    /// a producer (an adapter's session as a writer). So this function begins a temporary producer with a `Hello`, and
     /// wraps each command in an entry of that producer.
-    async fn follow<R: Read>(
+    async fn follow(
         &mut self,
-        log: &mut Tail<R>,
+        log: impl Iterator<Item = anyhow::Result<Command>>,
         mut done: Done,
         progress: Progress<'_>,
     ) -> anyhow::Result<()> {

@@ -22,7 +22,7 @@ use tokio::time::timeout;
 use super::plan::Source;
 use super::report::Chosen;
 use super::survey::{Place, Survey};
-use super::{LONG, Rebuilder};
+use super::{Event, LONG, Rebuilder};
 use crate::journal::ArchivedJournal;
 use crate::restore::restore;
 use crate::store::Timeline;
@@ -96,7 +96,8 @@ impl Rebuilder {
     }
 
     /// Replays a retired log. Its entries from `committed` on may be a deposed leader's. So the log must have the
-    /// archive's last entry, and its replay must pass through the state of each adapter.
+    /// archive's last entry, and its replay must pass through the state of each adapter. The writes after all of these
+    /// get new revisions.
     pub(super) async fn read_log(
         &self,
         (log, committed): (Arc<dyn Journal>, Position),
@@ -109,9 +110,10 @@ impl Rebuilder {
         let archived = archived.await.context("no answer")??;
         let witnesses: Vec<_> =
             survey.witnesses(history.identity()).map(|(place, it)| (place, Position(it.applied), it.hash)).collect();
-        let content = replay_through(log, &witnesses, env, self.timeout * LONG).await?;
         let verified = witnesses.iter().map(|(_, position, _)| *position).fold(committed.max(archived), Position::max);
+        let (mut content, revision) = replay_through(log, &witnesses, verified, env, self.timeout * LONG).await?;
         let (time_ms, live) = (reported_ms(content.state()), live_adapters(content.state()));
+        content.renumber_after(revision, self.site.now_ms()).await?;
         Ok((content, Chosen { verified: verified.min(source.end), source, time_ms, live }))
     }
 
@@ -126,8 +128,12 @@ impl Rebuilder {
         let part =
             survey.archived().filter(|it| it.journal.identity == history.identity()).and_then(|it| it.last.as_ref());
         let Some((archive, part)) = self.archive.as_ref().zip(part) else { return Ok(Position::NONE) };
+        let runs = timeout(self.timeout, archive.read(part)).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
         // An archive that cannot be read proves nothing against the log.
-        let runs = timeout(self.timeout, archive.read(part)).await.ok().and_then(Result::ok).unwrap_or_default();
+        let runs = runs.unwrap_or_else(|error| {
+            self.site.on_event(Event::Step(&format!("the log is not compared with the archive: {error:#}")));
+            Vec::new()
+        });
         let mut entries = runs.into_iter().flat_map(|run| run.entries);
         let Some(last) = entries.rfind(|it| (history.start..history.tail).contains(&it.position)) else {
             return Ok(Position::NONE);
@@ -141,18 +147,22 @@ impl Rebuilder {
 /// Replays a log. Fails with [`Differs`] unless it has each of these state hashes at its position. The checksum of the
 /// entry there would not do, because an adapter resends an entry to the next leader, which may give it the same
 /// position after another prefix. Positions below the replay's checkpoint need no check, because that is committed.
+///
+/// Also returns the revision at `verified`.
 pub(super) async fn replay_through(
     log: Arc<dyn Journal>,
     witnesses: &[(Place, Position, u128)],
+    verified: Position,
     env: &Env,
     stall_max: Duration,
-) -> anyhow::Result<Content> {
-    let env = Env { hashes: Hashes::at(witnesses.iter().map(|(_, position, _)| *position)), ..env.clone() };
+) -> anyhow::Result<(Content, i64)> {
+    let positions = witnesses.iter().map(|(_, position, _)| *position).chain([verified]);
+    let env = Env { hashes: Hashes::at(positions), ..env.clone() };
     let content = replay(log.clone(), &log.describe().await?, &env, stall_max).await?;
     for (place, position, hash) in witnesses {
         ensure!(env.hashes.get(*position).is_none_or(|own| own == *hash), Differs(place.clone(), *position));
     }
-    Ok(content)
+    Ok((content, env.hashes.revision(verified).context("the replay has noted no revision")?))
 }
 
 /// Replays a journal. Fails if no entries arrive for `stall_max`, because a replay retries a failed read for ever.

@@ -11,6 +11,7 @@ use super::read::replay_through;
 use super::*;
 
 const NAME: &str = "kubernetes";
+const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Node 1 and node 11 are both `n1`, before and after the loss of its disk.
 fn named(node_id: u64) -> NamedNode {
@@ -144,7 +145,9 @@ fn the_furthest_copy_of_the_latest_generation_is_the_source() {
     for (survey, place) in table {
         assert!(matches!(survey.step(), Ok(Step::Fill(source)) if source.place == place), "{:?}", survey.step());
     }
-    assert_eq!(formed().with_log(2, 30, 90).with(earlier).step(), Err(Cause::NoSource));
+    let blocked = plan(&formed().with_log(2, 30, 90).with(earlier), NAME, &BTreeSet::new()).unwrap_err();
+    assert_eq!(blocked.cause, Cause::NoSource);
+    assert!(blocked.why.contains("the adapter b (b:1) holds an earlier one"), "{blocked}");
     let survey = formed().with_log(2, 1, 61).with(summary("a", 60));
     let step = plan(&survey, NAME, &[log_place(2)].into()).unwrap().unwrap().step;
     assert_eq!(step, Step::Fill(Source { place: adapter("a"), end: Position(60) }));
@@ -203,4 +206,16 @@ async fn a_log_with_the_same_entry_after_another_prefix_is_skipped() {
     assert_eq!(further.state().index().live(), 3);
     let deposed = replay(log_with("deposed", &["resent", "last"]).await, &witnesses).await;
     assert!(deposed.err().unwrap().is::<Differs>());
+}
+
+#[tokio::test]
+async fn writes_that_may_be_a_deposed_leaders_are_kept_under_revisions_that_no_client_has_seen() {
+    let verified = log_with("verified", &["again"]).await.check_tail().await.unwrap().tail;
+    let log = log_with("verified", &["again", "new", "again"]).await;
+    let (mut content, revision) = replay_through(log, &[], verified, &Work::in_memory().env, PATIENCE).await.unwrap();
+    content.renumber_after(revision, 1_700_000_000_000).await.unwrap();
+    let written = |key: &str| content.state().index().live_version(key.as_bytes()).unwrap().1.at.main;
+    assert_eq!(written("verified"), 2);
+    assert!(written("new").min(written("again")) > 1_000_000_000);
+    assert_eq!(content.state().index().live(), 3);
 }

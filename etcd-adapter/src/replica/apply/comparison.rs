@@ -40,7 +40,7 @@ impl Applier {
 
     /// Makes the replay note its state hashes in `hashes`, from the present position on.
     pub fn note_hashes(&mut self, hashes: Hashes) {
-        self.view.with_state(|state| hashes.note(state.applied(), state.hash()));
+        self.view.with_state(|state| hashes.note(state.applied(), state.hash(), state.revision()));
         self.hashes = Some(hashes);
     }
 
@@ -49,7 +49,7 @@ impl Applier {
     pub(super) fn compare_with_history(&mut self, all: &[(EntryBody, Applied)]) {
         for (body, applied) in all {
             self.agreement.record_hash(applied.position.next(), applied.hash);
-            self.hashes.iter().for_each(|hashes| hashes.note(applied.position.next(), applied.hash));
+            self.hashes.iter().for_each(|hashes| hashes.note(applied.position.next(), applied.hash, applied.revision));
             self.history.on_entry(applied.position, body.producer);
             applied.ended.iter().for_each(|producer| self.history.remove_producer(*producer));
             if begins_producer(applied) {

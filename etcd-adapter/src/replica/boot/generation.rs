@@ -30,17 +30,22 @@ const EPOCH_MS: u64 = 1_577_836_800_000;
 /// period whose entries a restore can lose. But a second restore of the same data then repeats revisions.
 const RAISE_WITHOUT_CLOCK: u64 = 1_000_000_000;
 
-/// Appends the first entry of a generation. Returns false if the journal did not acknowledge it.
-pub async fn begin(generation: u64, revision: Revision, now_ms: u64, journal: &dyn Journal) -> bool {
+/// The first entry of a generation, for a state at this revision.
+pub(crate) fn first_entry(generation: u64, revision: Revision, now_ms: u64) -> EntryBody {
     let by_clock = REVISIONS_PER_MS.saturating_mul(now_ms.saturating_sub(EPOCH_MS));
     let mut raise = by_clock.saturating_sub(revision.unsigned_abs());
     if raise == 0 {
         tracing::warn!(revision, by_clock, "the restored revision is ahead of the clock, raising it by a fixed step");
         raise = RAISE_WITHOUT_CLOCK;
     }
+    EntryBody::restored(generation, raise)
+}
+
+/// Appends the first entry of a generation. Returns false if the journal did not acknowledge it.
+pub async fn begin(generation: u64, revision: Revision, now_ms: u64, journal: &dyn Journal) -> bool {
     // No adapter serves until this entry is in the journal. So the entry is urgent, and is admitted even if the disks
     // are nearly full.
-    match journal.append(Entry::urgent(encode(&EntryBody::restored(generation, raise)))).await {
+    match journal.append(Entry::urgent(encode(&first_entry(generation, revision, now_ms)))).await {
         Ok(_) => true,
         Err(AppendError::Unknown(_)) => false,
         Err(AppendError::Rejected(refusal)) => {
