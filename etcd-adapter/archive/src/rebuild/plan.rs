@@ -124,9 +124,7 @@ pub fn plan(survey: &Survey, name: &str, skipped: &BTreeSet<Place>) -> Result<Op
         return Ok(Some(Plan { old, lost, step: Step::Retire(retire) }));
     }
     check_formed(survey, name)?;
-    let source = furthest(survey, old.identity, skipped).ok_or_else(|| {
-        Cause::NoSource.because(format!("no retired log, adapter or archive has a usable copy of the latest `{name}`"))
-    })?;
+    let source = furthest(survey, old.identity, skipped).ok_or_else(|| no_source(survey, name, old.identity))?;
     Ok(Some(Plan { old, lost, step: Step::Fill(source) }))
 }
 
@@ -223,6 +221,16 @@ fn furthest(survey: &Survey, journal: JournalIdentity, skipped: &BTreeSet<Place>
     });
     let log = logs.max_by_key(|log| (log.description.term, log.description.tail));
     log.map(|log| Source { place: log.place.clone(), end: log.description.tail }).or(committed)
+}
+
+/// Only a person may go back a generation, because the latest one may be a restore that has undone the earlier one.
+fn no_source(survey: &Survey, name: &str, latest: JournalIdentity) -> Blocked {
+    let mut why = format!("no retired log, adapter or archive has a usable copy of the latest `{name}`");
+    let earlier = survey.summaries().filter(|(_, it)| it.journal() != latest);
+    if let Some((place, _)) = earlier.max_by_key(|(_, it)| (it.generation, it.applied)) {
+        why += &format!("; {place} holds an earlier one: to go back to it, run `etcd-adapter restore --replace`");
+    }
+    Cause::NoSource.because(why)
 }
 
 fn other_journal(name: &str, place: &Place) -> Blocked {

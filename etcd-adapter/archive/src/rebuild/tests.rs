@@ -197,7 +197,8 @@ async fn log_with(first: &'static str, later: &[&'static str]) -> Arc<dyn Journa
 #[tokio::test]
 async fn a_log_with_the_same_entry_after_another_prefix_is_skipped() {
     let replay = async |log: Arc<dyn Journal>, witnesses: &[(Place, Position, u128)]| {
-        replay_through(log, witnesses, &Work::in_memory().env, Duration::from_secs(60)).await
+        let replayed = replay_through(log, witnesses, Position::NONE, &Work::in_memory().env, PATIENCE).await;
+        replayed.map(|(content, _)| content)
     };
     let adapter = replay(log_with("acknowledged", &["resent"]).await, &[]).await.unwrap();
     let place = Place::Adapter { name: "a1".into(), address: "a1:1".into() };

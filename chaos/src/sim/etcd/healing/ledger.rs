@@ -87,6 +87,10 @@ impl Ledger {
         !self.inner.lock().failures.is_empty()
     }
 
+    pub fn has_answers_of(&self, generation: u64) -> bool {
+        self.inner.lock().answers.iter().any(|answer| answer.journal.generation == generation)
+    }
+
     /// From now on, the fence claims that no earlier machine runs.
     pub fn make_fence_lie(&self) {
         self.inner.lock().fence_lies = true;

@@ -66,11 +66,16 @@ impl Members {
         self.seen.lock().journal
     }
 
+    /// The newest generation of the adapters' journal.
+    pub fn generation(&self) -> u64 {
+        self.seen.lock().newest.0
+    }
+
     /// Whether the node runs, and its catalogue has the newest generation of the adapters' journal.
     pub fn has_newest_journal(&self, node: &SimNode) -> bool {
         let generation = |catalogue: &Catalogue| Some(catalogue.by_name(name().as_str())?.1.generation);
         let groups = node.server().and_then(|server| server.groups());
-        groups.and_then(|groups| groups.with_catalogue(generation)) == Some(self.seen.lock().newest.0)
+        groups.and_then(|groups| groups.with_catalogue(generation)) == Some(self.generation())
     }
 
     /// The times of the steps of one kind, such as `admit`, in milliseconds.

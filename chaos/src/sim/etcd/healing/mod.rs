@@ -2,7 +2,7 @@
 //!
 //! Nodes, adapters and the archiver with its rebuild are the production code. After the installation, no command is
 //! given. Disks, machines and zones are lost ([`faults`], [`stories`]). At the end all machines return, and the cluster
-//! must heal, or page because the rebuild would lose too much. [`members`] and [`ledger`] have the invariants.
+//! must heal, or page because the rebuild lacks a good source. [`members`] and [`ledger`] have the invariants.
 //!
 //! The long waits of production are cut to seconds, because a simulated second costs about 50 ms of CPU time. That also
 //! makes the cluster react to faults that it would otherwise sit out.
@@ -201,7 +201,7 @@ impl Healing {
         tokio::select! {
             biased;
             healed = self.heals() => self.world.trace.counted("healed", healed.map(|()| "the world ends")?),
-            () = self.pages() => self.world.trace.counted("page", "the rebuild would lose too much"),
+            cause = self.pages() => self.world.trace.counted("page", format_args!("{cause:?}")),
         }
         self.members.look();
         Ok(forbidden)
@@ -233,15 +233,22 @@ impl Healing {
         .await
     }
 
-    /// Returns when an archiver keeps paging for the only cause that may remain after all machines have returned. That
-    /// cause needs a failed adapter, because otherwise a rebuild loses nothing.
-    async fn pages(&self) {
+    /// Returns when an archiver keeps paging for a cause that may remain after all machines have returned.
+    async fn pages(&self) -> Cause {
+        let may_remain = |cause: &Cause| match cause {
+            // Unless an adapter has failed, a rebuild loses nothing.
+            Cause::MaxLoss => self.ledger.has_adapter_failed(),
+            // A rebuilt journal may be lost before any adapter has loaded it.
+            Cause::NoSource => !self.ledger.has_answers_of(self.members.generation()),
+            _ => false,
+        };
         let mut since = Instant::now();
-        while since.elapsed() < PAGE_LASTS {
+        loop {
             sleep(POLL_INTERVAL).await;
-            let pages = self.archivers.iter().any(|archiver| archiver.page() == Some(Cause::MaxLoss));
-            if !pages || !self.ledger.has_adapter_failed() {
-                since = Instant::now();
+            match self.archivers.iter().filter_map(|archiver| archiver.page()).find(may_remain) {
+                Some(cause) if since.elapsed() >= PAGE_LASTS => return cause,
+                Some(_) => {}
+                None => since = Instant::now(),
             }
         }
     }
