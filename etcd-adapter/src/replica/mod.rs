@@ -43,7 +43,7 @@ use crate::config::Config;
 use crate::failover::served::ForwardedPosition;
 use crate::process::liveness::Work;
 use crate::process::store_space::StoreSpace;
-use crate::transfer::remote::{Summary, live_adapters, reported_ms};
+use crate::transfer::remote::{Summary, known_adapters, reported_ms};
 use apply::{ApplyStatus, SharedApplyStatus};
 use env::Drive;
 use etcd_state::command::{AlarmAction, AlarmKind, Command};
@@ -127,7 +127,7 @@ impl Replica {
         let is_disputed = self.view.store().origin()?.is_some_and(|origin| origin.dispute.is_some());
         let ApplyStatus { applied, hash, disagrees, doubtful, .. } = *self.apply_status.lock();
         let forwarded = self.forwarded.as_ref().map_or(Position::NONE, ForwardedPosition::get);
-        let (live, time_ms) = self.view.with_state(|state| (live_adapters(state), reported_ms(state)));
+        let (known, time_ms) = self.view.with_state(|state| (known_adapters(state), reported_ms(state)));
         let boot::Record { cluster_id, identity, is_ahead, .. } = self.record.clone();
         Ok(Summary {
             name: self.config.name.clone(),
@@ -140,7 +140,7 @@ impl Replica {
             served: self.served_before.map(|before| before.max(applied).max(forwarded).0),
             has_leader: self.has_leader(),
             disagrees: is_disputed || is_ahead || doubtful && disagrees.is_some(),
-            live,
+            known,
             time_ms,
         })
     }

@@ -48,8 +48,8 @@ pub struct Summary {
     pub has_leader: bool,
     /// Whether the state may be wrong: it differs from that of other adapters, or from the journal's history.
     pub disagrees: bool,
-    /// See [`live_adapters`].
-    pub live: BTreeMap<String, String>,
+    /// See [`known_adapters`].
+    pub known: BTreeMap<String, String>,
     /// See [`reported_ms`].
     pub time_ms: u64,
 }
@@ -60,10 +60,11 @@ impl Summary {
     }
 }
 
-/// The adapters that may write in this state, by name, each with the host and port of its first client URL.
-pub fn live_adapters(state: &State) -> BTreeMap<String, String> {
-    let live = state.members().filter(|member| member.producer.is_some());
-    live.map(|it| (it.name.clone(), it.client_urls.first().map_or("", |url| address_of(url)).to_owned())).collect()
+/// The adapters that may have written after this state, by name, each with the host and port of its first client URL.
+/// Those that are stopped count too, because they may have started since.
+pub fn known_adapters(state: &State) -> BTreeMap<String, String> {
+    let named = state.members().filter(|member| !member.name.is_empty());
+    named.map(|it| (it.name.clone(), it.client_urls.first().map_or("", |url| address_of(url)).to_owned())).collect()
 }
 
 /// The time of a state in milliseconds since 1970: that of its last status report, or 0. Each adapter reports at least

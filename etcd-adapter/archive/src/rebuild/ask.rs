@@ -30,8 +30,8 @@ pub struct Seen {
 
 impl Seen {
     /// Adds adapters to those that each survey asks.
-    pub fn expect(&mut self, live: &BTreeMap<String, String>) {
-        for (name, address) in live {
+    pub fn expect(&mut self, known: &BTreeMap<String, String>) {
+        for (name, address) in known {
             if self.expected.len() < EXPECTED_MAX {
                 self.expected.entry(name.clone()).or_insert_with(|| address.clone());
             }
@@ -79,7 +79,7 @@ impl Rebuilder {
                 break;
             }
             let answers = join_all(unasked.iter().map(|address| self.dialer.summary(address, self.timeout))).await;
-            answers.iter().flatten().for_each(|summary| seen.expect(&summary.live));
+            answers.iter().flatten().for_each(|summary| seen.expect(&summary.known));
             survey.adapters.extend(unasked.into_iter().zip(answers));
         }
         survey.expected.clone_from(&seen.expected);

@@ -146,7 +146,13 @@ impl Rebuilder {
         let (mut outage, mut blocked_since) = (Outage::default(), None);
         loop {
             match self.round(&mut outage, true).await {
-                Ok(Round::Done(outcome)) => return Ok(outcome),
+                Ok(Round::Done(outcome)) => {
+                    // An earlier run may have been interrupted before the old majority returned.
+                    if let (Outcome::Serving, Some(serving)) = (&outcome, self.serving(|_| true).await) {
+                        self.retire_strays(&Known::of(&serving)).await;
+                    }
+                    return Ok(outcome);
+                }
                 Ok(Round::Waiting) => blocked_since = None,
                 Ok(Round::Again) => {}
                 Err(blocked) => {
@@ -381,7 +387,7 @@ impl Rebuilder {
         chosen.time_ms = chosen.time_ms.max(identity.generation);
         // An adapter deletes its old store if the new journal holds all of it, so claim only what is verified.
         content.source = Some(transfer::Source { journal: identity, position: chosen.verified });
-        outage.seen.expect(&chosen.live);
+        outage.seen.expect(&chosen.known);
         match self.confirm(outage, survey, old, &chosen).await? {
             Some((now, _)) if !self.is_being_filled(outage, &now) => {}
             _ => return Ok(Round::Again),

@@ -9,7 +9,7 @@ use anyhow::{Context, anyhow, ensure};
 use async_trait::async_trait;
 use etcd_adapter::replica::env::{Drive, Env, Hashes, InMemory};
 use etcd_adapter::transfer::Content;
-use etcd_adapter::transfer::remote::{live_adapters, reported_ms};
+use etcd_adapter::transfer::remote::{known_adapters, reported_ms};
 use etcd_file::{Reader, Tail as Wal};
 use futures::{StreamExt, TryStreamExt};
 use journal_client::{
@@ -77,7 +77,7 @@ impl Rebuilder {
         let store = env.data_directory.as_ref().context("there is no place for a store")?.open()?;
         let content = Content::read(&mut Reader::new(file)?, None::<Wal<Empty>>, store, &mut |_, _| ()).await?;
         ensure!(content.source.is_some_and(|it| it.journal == old), "its snapshot is of another journal");
-        Ok((content, Chosen { verified: source.end, source, time_ms: summary.time_ms, live: summary.live }))
+        Ok((content, Chosen { verified: source.end, source, time_ms: summary.time_ms, known: summary.known }))
     }
 
     pub(super) async fn read_archive(
@@ -91,8 +91,8 @@ impl Rebuilder {
         let (journal, history) = ArchivedJournal::open(archive, Timeline::from(old), source.end).await?;
         let content = replay(Arc::new(journal), &history, env, self.timeout * LONG).await?;
         let written_ms = survey.archived().and_then(|it| it.last.as_ref()).map_or(0, |part| part.time_ms);
-        let (time_ms, live) = (reported_ms(content.state()).max(written_ms), live_adapters(content.state()));
-        Ok((content, Chosen { verified: source.end, source, time_ms, live }))
+        let (time_ms, known) = (reported_ms(content.state()).max(written_ms), known_adapters(content.state()));
+        Ok((content, Chosen { verified: source.end, source, time_ms, known }))
     }
 
     /// Replays a retired log. Its entries from `committed` on may be a deposed leader's. So the log must have the
@@ -112,9 +112,9 @@ impl Rebuilder {
             survey.witnesses(history.identity()).map(|(place, it)| (place, Position(it.applied), it.hash)).collect();
         let verified = witnesses.iter().map(|(_, position, _)| *position).fold(committed.max(archived), Position::max);
         let (mut content, revision) = replay_through(log, &witnesses, verified, env, self.timeout * LONG).await?;
-        let (time_ms, live) = (reported_ms(content.state()), live_adapters(content.state()));
+        let (time_ms, known) = (reported_ms(content.state()), known_adapters(content.state()));
         content.renumber_after(revision, self.site.now_ms()).await?;
-        Ok((content, Chosen { verified: verified.min(source.end), source, time_ms, live }))
+        Ok((content, Chosen { verified: verified.min(source.end), source, time_ms, known }))
     }
 
     /// Returns the position up to which the archive confirms the log. One entry is enough, because its time of

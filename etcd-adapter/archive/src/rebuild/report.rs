@@ -21,8 +21,8 @@ pub struct Chosen {
     pub verified: Position,
     /// The time of its state, in milliseconds since 1970.
     pub time_ms: u64,
-    /// The adapters that are live in its state, by name, each with its address.
-    pub live: BTreeMap<String, String>,
+    /// The adapters that are members in its state, by name, each with its address.
+    pub known: BTreeMap<String, String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,7 +44,7 @@ pub struct Report {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// All adapters that are live in the source have answered, and none has served further.
+    /// All adapters that are members in the source have answered, and none has served further.
     NothingLost,
     /// Some adapters are unheard, or no adapter is known at all.
     MayBeLost,
@@ -66,7 +66,7 @@ impl Report {
         [before, now]: [&Survey; 2],
         skipped: &BTreeMap<Place, String>,
     ) -> Report {
-        let Chosen { source: Source { place, end }, verified, time_ms, live } = chosen.clone();
+        let Chosen { source: Source { place, end }, verified, time_ms, known } = chosen.clone();
         let all = before.summaries().chain(now.summaries()).map(|(_, it)| it);
         let summaries: Vec<&Summary> = all.filter(|it| it.journal() == old).collect();
         let served = |it: &Summary| Position(it.served.unwrap_or(0).max(it.applied));
@@ -76,7 +76,7 @@ impl Report {
             let its = || summaries.iter().filter(|it| it.name == *name);
             its().any(|it| is_clear(it)) && its().all(|it| served(it) <= verified)
         };
-        let mut names: BTreeSet<String> = live.into_keys().chain(summaries.iter().map(|it| it.name.clone())).collect();
+        let mut names: BTreeSet<String> = known.into_keys().chain(summaries.iter().map(|it| it.name.clone())).collect();
         // An adapter that the operator has named may have started after the end of the source.
         let never_answered = |address: &String| !matches!(before.adapters.get(address), Some(Ok(_)));
         let named = now.silent().into_iter().filter(|(_, it)| now.named.contains(it) && never_answered(it));
@@ -122,11 +122,12 @@ impl Report {
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Report { source, end, verified, unheard, .. } = self;
-        let when = time(self.time_ms);
-        writeln!(f, "Rebuild of {} UTC from {source}, up to position {end} ({when} UTC):", time(self.new.generation))?;
+        // A state has no time if all its adapters had stopped.
+        let when = if self.time_ms == 0 { "time unknown".into() } else { format!("{} UTC", time(self.time_ms)) };
+        writeln!(f, "Rebuild of {} UTC from {source}, up to position {end} ({when}):", time(self.new.generation))?;
         self.notes.iter().try_for_each(|note| writeln!(f, "- {note}"))?;
         let through = if unheard.is_empty() { "any adapter".into() } else { unheard.join(", ") };
-        let may = format!("writes through {through} from position {verified} (about {when} UTC) on may be lost");
+        let may = format!("writes through {through} from position {verified} ({when}) on may be lost");
         match self.verdict {
             Verdict::NothingLost => f.write_str(NOTHING_LOST),
             Verdict::MayBeLost => write!(f, "Verdict: {may}."),

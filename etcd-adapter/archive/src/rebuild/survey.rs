@@ -17,7 +17,7 @@ pub struct Survey {
     pub serving: Option<Description>,
     /// By address.
     pub adapters: BTreeMap<String, Result<Summary, Unheard>>,
-    /// The adapters that are live in some copy, by name, each with its address.
+    /// The adapters that are members in some copy, by name, each with its address.
     pub expected: BTreeMap<String, String>,
     /// The addresses of adapters that the operator has named.
     pub named: Vec<String>,

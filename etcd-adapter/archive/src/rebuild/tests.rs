@@ -155,11 +155,11 @@ fn the_furthest_copy_of_the_latest_generation_is_the_source() {
 
 /// The source is a log that ends at 70, and is verified up to 60.
 #[test]
-fn nothing_is_lost_only_if_every_live_adapter_says_so() {
-    let verdict = |live: &[&str], survey: Survey| {
-        let live = live.iter().map(|name| (name.to_string(), String::new())).collect();
+fn nothing_is_lost_only_if_every_known_adapter_says_so() {
+    let verdict = |known: &[&str], survey: Survey| {
+        let known = known.iter().map(|name| (name.to_string(), String::new())).collect();
         let source = Source { place: log_place(2), end: Position(70) };
-        let chosen = Chosen { source, verified: Position(60), time_ms: 0, live };
+        let chosen = Chosen { source, verified: Position(60), time_ms: 0, known };
         let report = Report::new(old(), &chosen, [&survey, &survey], &BTreeMap::new());
         assert_eq!(is_lossy(&report.to_string()), report.verdict != Verdict::NothingLost);
         (report.verdict, report.unheard.join(","))
