@@ -148,6 +148,26 @@ async fn adapters_alone_are_enough_and_a_late_one_keeps_its_writes() {
 
 #[tokio::test]
 #[ignore = "it takes a minute: make soak runs it"]
+async fn an_adapter_that_has_started_after_the_end_of_all_other_copies_is_found() {
+    let site = Site::start(2).await;
+    site.adapter(0).stop(TIMEOUT).await;
+    site.deployment.client(1).put("early", "x").await.unwrap();
+    site.node(2).kill9();
+    site.adapter(1).stop(TIMEOUT).await;
+    site.adapter(0).start().unwrap();
+    site.put("late").await;
+    site.lose_disks(&[0, 1]);
+    site.node(2).start().unwrap();
+    site.adapter(1).start().unwrap();
+
+    let only_the_second = format!("--adapters={}", site.adapter(1).endpoint());
+    let output = site.command(&["rebuild", "--fence=true", "--wait=15s", &only_the_second]).output().unwrap();
+    assert!(String::from_utf8_lossy(&output.stdout).contains("from the adapter a1"), "{output:?}");
+    serves(site.adapter(1), &["early", "late"]).await;
+}
+
+#[tokio::test]
+#[ignore = "it takes a minute: make soak runs it"]
 async fn the_archiver_rebuilds_from_the_archive_within_its_limit() {
     let site = Site::start(1).await;
     let strict = site.archiver(&["--fence=true", "--max-loss=1ms"]);
