@@ -34,8 +34,8 @@ spec:
     - --journal-ca-file=/etc/etcd-adapter/ca.crt
     - --journal-cert-file=/etc/etcd-adapter/tls.crt
     - --journal-key-file=/etc/etcd-adapter/tls.key
-    - --listen-client-urls=https://127.0.0.1:2379
-    - --advertise-client-urls=https://127.0.0.1:2379
+    - --listen-client-urls=https://10.0.0.11:2379,https://127.0.0.1:2379
+    - --advertise-client-urls=https://10.0.0.11:2379
     - --listen-peer-urls=https://10.0.0.11:2380
     - --initial-advertise-peer-urls=https://10.0.0.11:2380
     - --initial-cluster=cp1=https://10.0.0.11:2380,cp2=https://10.0.0.12:2380,cp3=https://10.0.0.13:2380
