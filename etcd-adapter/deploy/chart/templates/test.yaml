@@ -1,4 +1,5 @@
-# `helm test`: the nodes answer, and the adapters serve a read through their Service.
+# `helm test`: the nodes answer, and the adapters serve a read through their Service. Each check has a pod of its own,
+# because `helm test --logs` fails on a pod with several containers.
 apiVersion: v1
 kind: Pod
 metadata:
@@ -13,8 +14,21 @@ spec:
       {{- include "journal.container" . | nindent 6 }}
       command: [journal, status, --timeout=1m]
       volumeMounts: [{name: tls, mountPath: /tls}]
-    {{- range $journal, $values := include "journal.stores" . | fromYaml }}
-    - name: {{ $journal }}
+  volumes:
+    {{- include "journal.certificate" (list . "tls" "admin") | nindent 4 }}
+{{- range $journal, $values := include "journal.stores" . | fromYaml }}
+---
+apiVersion: v1
+kind: Pod
+metadata:
+  {{- include "journal.metadata" (list $ (printf "test-%s" $journal)) | nindent 2 }}
+  annotations:
+    helm.sh/hook: test
+spec:
+  {{- include "journal.pod" (list $ $.Values.adapter) | nindent 2 }}
+  restartPolicy: Never
+  containers:
+    - name: read
       {{- include "journal.container" $ | nindent 6 }}
       command:
         - etcd-adapter
@@ -22,10 +36,7 @@ spec:
         {{- include "journal.client" (list $ $values.service) | nindent 8 }}
       {{- if $.Values.tls.clients }}
       volumeMounts: [{name: client, mountPath: /client}]
-      {{- end }}
-    {{- end }}
   volumes:
-    {{- include "journal.certificate" (list . "tls" "admin") | nindent 4 }}
-    {{- if .Values.tls.clients }}
-    {{- include "journal.certificate" (list . "client" "client") | nindent 4 }}
-    {{- end }}
+    {{- include "journal.certificate" (list $ "client" "client") | nindent 4 }}
+      {{- end }}
+{{- end }}
