@@ -7,6 +7,8 @@ failCgroupV1: false
 protectKernelDefaults: true
 oomScoreAdj: 0
 maxOpenFiles: 20000
+# Some conformance tests start as many pods as fit.
+maxPods: 24
 imageGCHighThresholdPercent: 100
 evictionHard: {nodefs.available: "0%", nodefs.inodesFree: "0%", imagefs.available: "0%"}
 ---
