@@ -73,6 +73,7 @@ test-machines: ## its last part: installs the release in dist on kubeadm cluster
 	@chaos/machines/drop-in
 	@chaos/machines/packages new
 	@chaos/machines/packages existing
+	@chaos/machines/conformance
 
 soak: prepare ## the randomized tests, for hours: crash cases, simulation seeds, cluster faults
 	@.ci/soak
