@@ -235,11 +235,13 @@ impl Healing {
 
     /// Returns when an archiver keeps paging for a cause that may remain after all machines have returned.
     async fn pages(&self) -> Cause {
+        // A rebuilt journal may be lost before any adapter has loaded it. The adapters have restarted for it, so they
+        // cannot say any more what they have acknowledged.
+        let is_unloaded = || !self.ledger.has_answers_of(self.members.generation());
         let may_remain = |cause: &Cause| match cause {
-            // Unless an adapter has failed, a rebuild loses nothing.
-            Cause::MaxLoss => self.ledger.has_adapter_failed(),
-            // A rebuilt journal may be lost before any adapter has loaded it.
-            Cause::NoSource => !self.ledger.has_answers_of(self.members.generation()),
+            // Otherwise, a rebuild loses nothing unless an adapter has failed.
+            Cause::MaxLoss => is_unloaded() || self.ledger.has_adapter_failed(),
+            Cause::NoSource => is_unloaded(),
             _ => false,
         };
         let mut since = Instant::now();
