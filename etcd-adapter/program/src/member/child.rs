@@ -46,6 +46,15 @@ const SMALL_DISK_BYTES: u64 = 10 << 30;
 /// spare segment with zeros, which takes time in the pause of a switch, and space on a small volume.
 const SEGMENT_BYTES: u64 = 16 << 20;
 
+#[derive(Debug)]
+struct Emptied;
+
+impl std::fmt::Display for Emptied {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("the data directory was emptied while this member ran")
+    }
+}
+
 pub fn main(assignment: &str) -> ExitCode {
     let read = || {
         let Assignment { given, role, supervisor } = serde_json::from_str(assignment)?;
@@ -78,6 +87,8 @@ pub fn main(assignment: &str) -> ExitCode {
 async fn run_adapter(settings: Settings, plan: AdapterPlan) -> anyhow::Result<()> {
     let (own, _) = passed::receive(io::stdin()).context("the supervisor is gone")?;
     let (peers, directory) = (Peers::new(&settings)?, Directory::of(&settings));
+    // `kubeadm reset` empties the directory of a member that still runs, and the next `join` needs it to stay empty.
+    ensure!(directory.member.exists(), Emptied);
     let nodes = Nodes { peers, own, address: settings.address.clone(), directory: directory.clone() };
     // A member that was forced into a cluster of its own offers a replacement of the journal at an address that the
     // others know. They must not follow it, because they may still be a majority, with writes that it lacks.
@@ -122,6 +133,7 @@ async fn run_node(settings: Settings, plan: NodePlan, supervisor: u32) -> anyhow
 
 fn code_of_adapter(error: &anyhow::Error) -> ExitCode {
     let code = adapter::code_of(error);
+    let code = if error.is::<Emptied>() { ExitCode::from(supervisor::FOR_GOOD) } else { code };
     if matches!(error.downcast_ref(), Some(Fatal::Removed)) { ExitCode::from(supervisor::REMOVED) } else { code }
 }
 
