@@ -134,6 +134,10 @@ struct Machine {
 impl Site for Machine {
     async fn fence(&self, name: &str, address: &str) -> Result<(), String> {
         let fence = self.fence.as_deref().ok_or("there is no --fence: run `etcd-adapter rebuild`")?;
+        // The image has no shell.
+        if fence == "true" {
+            return Ok(());
+        }
         // The name and the address come from the network, so they are arguments, and never part of the script.
         let mut shell = Command::new("sh");
         shell.args(["-c", &format!("{fence} \"$@\""), "fence", name, address]).stdin(Stdio::null()).kill_on_drop(true);
