@@ -43,7 +43,7 @@ gets a folder, too. Copy a folder's ca.crt, tls.crt and tls.key to its machine, 
 also need rules.toml, and the setting tls-peer-names = [\"journal:node:*\"].
 
 Every call renews all certificates in DIR. It keeps the authority, the keys and rules.toml. To get a new key, delete its
-folder first.
+folder first. The old certificate works until it expires, so if its key has leaked, make a new DIR for all machines.
 
 Examples:
   journal certificates pki --node a=10.0.0.1 --node b=10.0.0.2 --node c=10.0.0.3 --adapter cp1=10.0.0.11
