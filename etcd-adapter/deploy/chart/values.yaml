@@ -102,8 +102,8 @@ archiver:
   resources:
     requests: {cpu: 50m, memory: 256Mi}
 
-# A hook that runs before an upgrade changes the image. If it fails, no pod is changed. All nodes must be ready, and
-# the new image must replay the journal (`etcd-adapter rehearse`).
+# Checks before an upgrade. If one fails, no pod is changed. All nodes must be ready, and a new image must replay the
+# journal in a hook (`etcd-adapter rehearse`).
 rollOut:
   enabled: true
   # With a time, such as 10m, the hook then runs one more adapter with the new image, which serves no clients, and

@@ -4,9 +4,14 @@
 {{- end }}
 {{- $self := list . "journal" }}
 {{- $values := .Values.journal }}
-{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (print .Release.Name "-journal") }}
+{{- /* After an uninstall, only the volumes know the number of nodes. */}}
+{{- $objects := list (lookup "apps/v1" "StatefulSet" .Release.Namespace (print .Release.Name "-journal")) }}
+{{- range until 5 }}
+{{- $objects = append $objects (lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (printf "data-%s-journal-%d" $.Release.Name .)) }}
+{{- end }}
+{{- range compact $objects }}
 {{- $formed := dig "metadata" "annotations" "journal/nodes" "" . }}
-{{- if ne $formed (toString $values.replicas) }}
+{{- if and $formed (ne $formed (toString $values.replicas)) }}
 {{- fail (printf "journal.replicas cannot change, because the cluster was formed with %s nodes" $formed) }}
 {{- end }}
 {{- end }}
@@ -91,7 +96,7 @@ spec:
         {{- include "journal.certificate" (list . "client" "client") | nindent 8 }}
         {{- end }}
   volumeClaimTemplates:
-    - metadata: {name: data}
+    - metadata: {name: data, annotations: {journal/nodes: {{ $values.replicas | quote }}}}
       spec:
         accessModes: [ReadWriteOnce]
         resources: {requests: {storage: {{ $values.storage.size }}}}

@@ -1,14 +1,14 @@
+{{- /* A StatefulSet restarts one node even while another is down, and writes would then stop. */}}
+{{- $nodes := lookup "apps/v1" "StatefulSet" .Release.Namespace (print .Release.Name "-journal") }}
+{{- if and .Values.rollOut.enabled $nodes (lt (int (dig "status" "readyReplicas" 0 $nodes)) (int (dig "spec" "replicas" 0 $nodes))) }}
+{{- fail "a node of the journal is not ready: repair it first, or set rollOut.enabled=false" }}
+{{- end }}
 {{- $running := "" }}
 {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (print .Release.Name "-adapter") }}
 {{- $running = (first .spec.template.spec.containers).image }}
 {{- end }}
 {{- /* With `helm template`, nothing is found, and there is no hook: it would also run before the first install. */}}
 {{- if and .Values.rollOut.enabled $running (ne $running (include "journal.image" .)) }}
-{{- /* A StatefulSet restarts one node even while another is down, and writes would then stop. */}}
-{{- $nodes := lookup "apps/v1" "StatefulSet" .Release.Namespace (print .Release.Name "-journal") }}
-{{- if lt (int (dig "status" "readyReplicas" 0 $nodes)) (int .Values.journal.replicas) }}
-{{- fail "a node of the journal is not ready: repair it first, or set rollOut.enabled=false" }}
-{{- end }}
 {{- $values := .Values.adapter }}
 apiVersion: batch/v1
 kind: Job
