@@ -164,6 +164,7 @@ fn messages() -> Vec<Vec<u8>> {
     };
     let vote = peer::Vote { term: 3, node_id: 1, committed: true };
     let append = peer::AppendEntries {
+        notice: None,
         group_id: 9,
         vote: Some(vote),
         prev: Some(peer::LogId { term: 2, position: 4 }),

@@ -18,7 +18,8 @@ async fn calls_for_another_cluster_are_refused() {
     let address = cluster.node(0).endpoint().to_string();
     let mut client = JournalClient::new(channel(&address, connector, &ChannelOptions::default()).unwrap());
     let mut ask = async |expected: Option<&str>| {
-        let mut request = tonic::Request::new(wire::CheckTailRequest { journal_id: journal.id().0 });
+        let mut request =
+            tonic::Request::new(wire::CheckTailRequest { journal_id: journal.id().0, ..Default::default() });
         if let Some(expected) = expected {
             request.metadata_mut().insert(proto::CLUSTER_METADATA, expected.parse().unwrap());
         }

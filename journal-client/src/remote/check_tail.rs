@@ -1,10 +1,12 @@
-//! Asks the leader for the linearizable tail. All waiting callers share one request (batching as in ReadIndex).
+//! Asks the leader, or the near node, for the linearizable tail. All waiting callers share one request (batching as in
+//! ReadIndex).
 //!
 //! An answer is valid only for callers that arrived before its request was sent, because it may miss entries that were
 //! acknowledged after that moment. So one request is in flight at a time, and callers that arrive meanwhile share the
 //! next one. If a request fails, it is sent again, and the retry also serves the callers that have arrived since.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use proto::Position;
@@ -12,14 +14,32 @@ use proto::journal as wire;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::leader::Leader;
+use super::leader::{Failure, Leader};
+use super::near::{self, Near, NearNode};
 use super::nodes::Backoff;
 use crate::error::Error;
 use crate::journal::Tail;
 
+/// The near node is asked only if the leader has answered this client within this time. So a client that cannot reach
+/// the leader, and therefore cannot append, gets no tails either. An adapter then stops being ready, and its clients
+/// move to one that can write.
+const LEADER_SILENCE_MAX: Duration = Duration::from_secs(1);
+/// The leader is asked, too, if the near node has not answered within this many round trips.
+const NEAR_ROUND_TRIPS: u32 = 3;
+
 pub(super) struct CheckTail {
     leader: Arc<Leader>,
+    near: Near,
     callers: Mutex<Callers>,
+    contact: Mutex<Contact>,
+}
+
+#[derive(Default)]
+struct Contact {
+    leader_asked: Option<Instant>,
+    leader_answered: Option<Instant>,
+    /// The leader's answer came first last time. Both nodes are then asked at once, until the near node wins again.
+    is_near_slow: bool,
 }
 
 #[derive(Default)]
@@ -50,8 +70,8 @@ impl Drop for TaskGuard {
 }
 
 impl CheckTail {
-    pub fn new(leader: Arc<Leader>) -> Arc<Self> {
-        Arc::new(CheckTail { leader, callers: Mutex::default() })
+    pub fn new(leader: Arc<Leader>, near: Near) -> Arc<Self> {
+        Arc::new(CheckTail { leader, near, callers: Mutex::default(), contact: Mutex::default() })
     }
 
     pub async fn ask(self: &Arc<Self>) -> Result<Tail, Error> {
@@ -113,14 +133,56 @@ impl CheckTail {
         }
     }
 
-    async fn attempt(&self) -> Result<Tail, super::leader::Failure> {
-        let request = wire::CheckTailRequest { journal_id: self.leader.id.0 };
+    async fn attempt(self: &Arc<Self>) -> Result<Tail, Failure> {
+        let is_in_contact = self.contact.lock().leader_answered.is_some_and(|at| at.elapsed() < LEADER_SILENCE_MAX);
+        let near = self.near.borrow().clone();
+        let near = near.filter(|near| is_in_contact && self.leader.known().is_some_and(|it| it != near.address));
+        let reply = match near {
+            Some(near) => self.ask_both(&near).await?,
+            None => self.ask_leader().await?,
+        };
+        self.leader.saw_term(reply.term);
+        self.leader.saw_tail(Position(reply.tail));
+        Ok(Tail { start: Position(reply.start), tail: Position(reply.tail), term: reply.term })
+    }
+
+    async fn ask_both(self: &Arc<Self>, near: &NearNode) -> Result<wire::CheckTailReply, Failure> {
+        self.keep_contact();
+        let patience = if self.contact.lock().is_near_slow { 0 } else { NEAR_ROUND_TRIPS };
+        let from_leader = async {
+            tokio::time::sleep(near.round_trip * patience).await;
+            self.ask_leader().await
+        };
+        let (reply, is_near_slow) = tokio::select! {
+            biased;
+            reply = near::check_tail(&self.leader, &near.address) => match reply {
+                Ok(reply) => (Ok(reply), false),
+                Err(_) => (self.ask_leader().await, true),
+            },
+            reply = from_leader => (reply, true),
+        };
+        self.contact.lock().is_near_slow = is_near_slow;
+        reply
+    }
+
+    /// Asks the leader in the background, often enough that no caller has to wait for it.
+    fn keep_contact(self: &Arc<Self>) {
+        let mut contact = self.contact.lock();
+        if contact.leader_asked.is_none_or(|at| at.elapsed() >= LEADER_SILENCE_MAX / 2) {
+            contact.leader_asked = Some(Instant::now());
+            let check = self.clone();
+            tokio::spawn(async move { drop(check.ask_leader().await) });
+        }
+    }
+
+    async fn ask_leader(&self) -> Result<wire::CheckTailReply, Failure> {
+        let request = wire::CheckTailRequest { journal_id: self.leader.id.0, follower_may_answer: false };
         let (address, reply) =
             self.leader.ask_once(&|mut client| async move { client.check_tail(request).await }).await?;
+        self.contact.lock().leader_answered = Some(Instant::now());
         self.leader.leads(&address, reply.term);
-        self.leader.saw_tail(Position(reply.tail));
         self.leader.refresh_members_if_due(Some(&address));
-        Ok(Tail { start: Position(reply.start), tail: Position(reply.tail), term: reply.term })
+        Ok(reply)
     }
 }
 

@@ -10,20 +10,17 @@ use super::nodes::Nodes;
 use crate::error::{Error, Reason};
 use crate::refusal::error_of_status;
 
-/// Asks all nodes except `avoid`, and returns the address of the first node that describes the journal, with its
-/// description. Fails with "no such journal" only if a majority of the nodes report that, because a single node may not
-/// have applied the journal's creation yet.
+/// Asks all nodes, and returns the first description. Fails with "no such journal" only if a majority of the nodes
+/// report that, because a single node may not have applied the journal's creation yet.
 pub(super) async fn first_to_describe(
     nodes: &Nodes,
     which: Which,
     attempt_timeout: Duration,
-    avoid: Option<&str>,
-) -> Result<(String, wire::DescribeReply), Error> {
+) -> Result<wire::DescribeReply, Error> {
     let addresses = nodes.addresses();
     let majority = addresses.len() / 2 + 1;
     let mut replies: FuturesUnordered<_> = addresses
         .into_iter()
-        .filter(|address| Some(address.as_str()) != avoid)
         .map(|address| {
             let request = wire::DescribeRequest { which: Some(which.clone()) };
             async move {
@@ -38,7 +35,7 @@ pub(super) async fn first_to_describe(
         match reply {
             Ok(reply) => {
                 nodes.update_members(&reply.nodes);
-                return Ok((address, reply));
+                return Ok(reply);
             }
             Err(Error::Refused(refusal)) if refusal.reason == Reason::NoSuchJournal => {
                 errors.push(format!("{address}: {refusal}"));

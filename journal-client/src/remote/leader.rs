@@ -279,7 +279,7 @@ impl Leader {
         }
     }
 
-    async fn describe(&self, address: &str) -> Result<wire::DescribeReply, Error> {
+    pub async fn describe(&self, address: &str) -> Result<wire::DescribeReply, Error> {
         let which = Some(wire::describe_request::Which::Id(self.id.0));
         let mut client = self.nodes.writing(address)?;
         let reply = self.attempt(client.describe(wire::DescribeRequest { which })).await?;

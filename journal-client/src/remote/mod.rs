@@ -11,6 +11,7 @@ mod describe;
 mod filling;
 mod latest;
 mod leader;
+mod near;
 mod nodes;
 mod queue;
 mod retired;
@@ -109,15 +110,15 @@ impl Cluster {
         let deadline = begun + self.settings.leader_timeout;
         let mut backoff = Backoff::new();
         loop {
-            let first = first_to_describe(&self.nodes, which.clone(), self.settings.attempt_timeout, None);
+            let first = first_to_describe(&self.nodes, which.clone(), self.settings.attempt_timeout);
             let error = match first.await {
                 // A closed journal has its name only until its replacement is published, and the node that answered may
                 // not have applied that yet.
-                Ok((_, reply)) if is_being_replaced(&reply) && begun.elapsed() < self.settings.attempt_timeout => {
+                Ok(reply) if is_being_replaced(&reply) && begun.elapsed() < self.settings.attempt_timeout => {
                     tokio::time::sleep(backoff.next_delay()).await;
                     continue;
                 }
-                Ok((_, reply)) => {
+                Ok(reply) => {
                     let id = description(reply)?.id;
                     return Ok(self.journal_with_id(id));
                 }
@@ -159,9 +160,11 @@ impl Cluster {
         let (attempt, leader) = (settings.attempt_timeout, settings.leader_timeout);
         let leader = Arc::new(Leader::new(self.nodes.clone(), id, metrics, attempt, leader));
         let bounds = Bounds { message: settings.message_bytes_max, unanswered: settings.unanswered_bytes_max };
+        let near = near::Near::default();
         RemoteJournal {
             shared: SharedAppender::start(leader.clone(), bounds),
-            check_tail: CheckTail::new(leader.clone()),
+            check_tail: CheckTail::new(leader.clone(), near.clone()),
+            near,
             leader,
             settings,
             bounds,
@@ -179,6 +182,7 @@ pub struct RemoteJournal {
     leader: Arc<Leader>,
     shared: SharedAppender,
     check_tail: Arc<CheckTail>,
+    near: near::Near,
     settings: Settings,
     bounds: Bounds,
 }
@@ -195,7 +199,10 @@ impl RemoteJournal {
 
     /// Like [`Journal::tail`], but `prefer` chooses the node to read from, instead of [`Settings::tail_from`].
     pub async fn tail_at(&self, from: Position, prefer: TailFrom) -> Result<TailStream, Error> {
-        tail::tail(self.leader.clone(), prefer, from).await
+        match prefer {
+            TailFrom::Nearest => near::tail(self.leader.clone(), self.near.clone(), from).await,
+            prefer => tail::tail(self.leader.clone(), prefer, from).await,
+        }
     }
 }
 
@@ -228,7 +235,7 @@ impl Journal for RemoteJournal {
     async fn describe(&self) -> Result<Description, Error> {
         let which = Which::Id(self.leader.id.0);
         let timeout = self.settings.attempt_timeout;
-        let (_, reply) = first_to_describe(&self.leader.nodes, which, timeout, None).await?;
+        let reply = first_to_describe(&self.leader.nodes, which, timeout).await?;
         description(reply)
     }
 

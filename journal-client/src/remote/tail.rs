@@ -13,7 +13,6 @@ use proto::journal::tail_reply::Kind;
 use tokio::time::Instant;
 use tonic::Streaming;
 
-use super::describe::first_to_describe;
 use super::leader::Leader;
 use super::nodes::Backoff;
 use super::run::RunReader;
@@ -24,10 +23,11 @@ use crate::refusal::error_of_status;
 /// Which node a tail is read from.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum TailFrom {
-    /// The leader, where an entry is available one network hop earlier than anywhere else.
+    /// The leader.
     #[default]
     Leader,
-    /// The node that answers first.
+    /// The leader, and also a follower that is much nearer, if there is one. Each entry comes from the node that has it
+    /// first. While such a stream follows the journal's end, tail checks use that follower, too.
     Nearest,
     /// The node at this address. If it fails, any other node.
     Node(String),
@@ -235,7 +235,7 @@ impl RemoteTail {
     async fn choose(&mut self) -> Result<String, Error> {
         let usable = |address: &String| self.avoid.as_ref() != Some(address);
         match &self.prefer {
-            TailFrom::Leader => {
+            TailFrom::Leader | TailFrom::Nearest => {
                 if let Ok(address) = self.leader.find().await
                     && usable(&address)
                 {
@@ -244,14 +244,6 @@ impl RemoteTail {
             }
             TailFrom::Node(address) if usable(address) => return Ok(address.clone()),
             TailFrom::Node(_) => {}
-            TailFrom::Nearest => {
-                let (nodes, timeout) = (&self.leader.nodes, self.leader.attempt_timeout);
-                let which = wire::describe_request::Which::Id(self.leader.id.0);
-                let first = first_to_describe(nodes, which, timeout, self.avoid.as_deref());
-                if let Ok((address, _)) = first.await {
-                    return Ok(address);
-                }
-            }
         }
         let addresses = self.leader.nodes.addresses();
         let others: Vec<_> = addresses.iter().filter(|address| usable(address)).collect();

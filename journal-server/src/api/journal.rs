@@ -14,7 +14,7 @@ use crate::api::front::Charges;
 use crate::api::readers::Reader;
 use crate::api::rules::{Action, Permission};
 use crate::journal::{Group, Run, TailCursor, TailEnd};
-use crate::raft::writers_out;
+use crate::raft::{ConfirmedTail, writers_out};
 use crate::refusal::{self, Reason, Refusal};
 use crate::state::{JournalRecord, TrimPolicy};
 use journal_log::{LogEntry, WriterTable};
@@ -77,9 +77,9 @@ impl journal_server::Journal for JournalService {
         } else {
             self.0.open()?.group(&extensions, Action::Read, request.journal_id)?
         };
-        let (tail, progress) = group.check_tail().await?;
-        let term = group.status().term;
-        Ok(Response::new(wire::CheckTailReply { tail, start: progress.start, term }))
+        let ConfirmedTail { start, tail, term } =
+            if request.follower_may_answer { group.check_tail_anywhere().await? } else { group.check_tail().await? };
+        Ok(Response::new(wire::CheckTailReply { tail, start, term }))
     }
 
     async fn trim(&self, request: Request<wire::TrimRequest>) -> Result<Response<wire::TrimReply>, Status> {

@@ -175,6 +175,10 @@ impl PeerService {
             control_request::Kind::Confirm(request) => {
                 control_reply::Kind::Confirm(replica(request.group_id)?.confirm())
             }
+            control_request::Kind::LeaderTail(request) => {
+                let group = context.groups.get(request.group_id).map_err(|refusal| refusal.to_string())?;
+                control_reply::Kind::LeaderTail(group.tail_for(from.0)?)
+            }
             control_request::Kind::Health(health) => {
                 self.node.on_report(from, health);
                 control_reply::Kind::Health(self.node.answer(from, &context.groups))

@@ -1,5 +1,5 @@
 //! Answers CheckTail requests, which ask for the journal's linearizable tail. For each answer, a majority must confirm
-//! that this node still leads (a quorum round; Raft's ReadIndex). All callers that arrive during one round share the
+//! that the leader still leads (a quorum round; Raft's ReadIndex). All callers that arrive during one round share the
 //! next round.
 
 use std::sync::Arc;
@@ -7,10 +7,10 @@ use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use crate::raft::Replica;
+use crate::raft::{ConfirmedTail, Replica};
 use crate::refusal::{self, Refusal};
 
-type Answer = oneshot::Sender<Result<u64, Refusal>>;
+type Answer = oneshot::Sender<Result<ConfirmedTail, Refusal>>;
 
 /// Callers that can be queued for the next round. Further callers wait until the queue has space.
 const QUEUE: usize = 4096;
@@ -18,7 +18,7 @@ const QUEUE: usize = 4096;
 pub(super) struct Handle(mpsc::Sender<Answer>);
 
 impl Handle {
-    pub async fn check_tail(&self) -> Result<u64, Refusal> {
+    pub async fn check_tail(&self) -> Result<ConfirmedTail, Refusal> {
         let (answer, tail) = oneshot::channel();
         if self.0.send(answer).await.is_err() {
             return Err(refusal::shutting_down());
@@ -27,7 +27,12 @@ impl Handle {
     }
 }
 
-pub(super) fn new(replica: Arc<Replica>, stop: CancellationToken) -> (Handle, impl Future<Output = ()> + Send) {
+/// `check` runs one round.
+pub(super) fn new<F: Future<Output = Result<ConfirmedTail, Refusal>> + Send>(
+    replica: Arc<Replica>,
+    check: impl Fn(Arc<Replica>) -> F + Send,
+    stop: CancellationToken,
+) -> (Handle, impl Future<Output = ()> + Send) {
     let (calls, mut waiting) = mpsc::channel::<Answer>(QUEUE);
     let task = async move {
         let mut round = Vec::new();
@@ -42,7 +47,7 @@ pub(super) fn new(replica: Arc<Replica>, stop: CancellationToken) -> (Handle, im
             let tail = tokio::select! {
                 biased;
                 () = stop.cancelled() => Err(refusal::shutting_down()),
-                tail = replica.check_tail() => tail,
+                tail = check(replica.clone()) => tail,
             };
             for answer in round.drain(..) {
                 // It is not an error if the caller has stopped waiting.

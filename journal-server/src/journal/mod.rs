@@ -40,7 +40,7 @@ use crate::journal::repair::HoleFiller;
 use crate::journal::successor::Candidates;
 use crate::process::fatal::{ExitReason, Failure};
 use crate::raft::progress::{Progress, ProgressTracker};
-use crate::raft::{self, CommandError, Parts, Replica, ReplicaStatus, Role};
+use crate::raft::{self, CommandError, ConfirmedTail, Parts, Replica, ReplicaStatus, Role};
 use crate::refusal::{self, Reason, Refusal};
 use crate::state::{Command, GroupState, Member, Outcome};
 use journal_log::{self, Ids, Keeper, Log, Opened, Options, Writer};
@@ -52,6 +52,7 @@ pub struct Group {
     shared: Arc<Shared>,
     leadership: leadership::Handle,
     checks: check::Handle,
+    follower_checks: check::Handle,
     intake: Mutex<Intake>,
     /// The label `journal` of the group's metrics.
     metrics_label: String,
@@ -184,9 +185,12 @@ impl Group {
         let Running { replica, progress, hole_filler } = running;
         let (leadership, leadership_task) =
             leadership::new(metrics_label.clone(), replica.clone(), progress.clone(), shared.timing, stop.clone());
-        let (checks, check_task) = check::new(replica.clone(), stop.clone());
+        let (checks, check_task) = check::new(replica.clone(), |it| async move { it.check_tail().await }, stop.clone());
+        let (follower_checks, follower_check_task) =
+            check::new(replica.clone(), |it| async move { it.check_tail_as_follower().await }, stop.clone());
         shared.tasks.spawn(leadership_task);
         shared.tasks.spawn(check_task);
+        shared.tasks.spawn(follower_check_task);
         shared.tasks.spawn(follow_trims(replica.clone(), progress.clone(), stop.clone()));
         shared.tasks.spawn(note_members(shared.clone(), id, replica.clone(), progress.clone(), stop.clone()));
         shared.tasks.spawn(repair::scrub(shared.clone(), engine.log.clone(), stop.clone()));
@@ -198,6 +202,7 @@ impl Group {
             progress,
             leadership,
             checks,
+            follower_checks,
             intake: Mutex::default(),
             undecided: Arc::new(AtomicU64::new(0)),
             proposals: Arc::default(),
@@ -286,14 +291,32 @@ impl Group {
     }
 
     /// The linearizable tail (ReadIndex). Concurrent callers share one quorum round.
-    pub async fn check_tail(&self) -> Result<(u64, Progress), Refusal> {
+    pub async fn check_tail(&self) -> Result<ConfirmedTail, Refusal> {
         drop(self.hold_open()?);
         if let Leadership::Not(refusal) | Leadership::Transferring(refusal) = self.leadership() {
             return Err(refusal);
         }
         let tail = self.checks.check_tail().await?;
         drop(self.hold_open()?);
-        Ok((tail, self.progress()))
+        Ok(tail)
+    }
+
+    /// Like [`Group::check_tail`], but a follower answers, too, if it and the leader are a majority.
+    pub async fn check_tail_anywhere(&self) -> Result<ConfirmedTail, Refusal> {
+        match self.check_tail().await {
+            Err(refusal) if refusal.reason == Reason::NotLeader => self.follower_checks.check_tail().await,
+            answer => answer,
+        }
+    }
+
+    /// The leader's half of a follower's tail check.
+    pub fn tail_for(&self, follower: u64) -> Result<proto::peer::LeaderTailReply, String> {
+        // While the guard lives, the closing entry is not in the log, so it is below neither tail of the reply.
+        let _open = self.hold_open().map_err(|refusal| refusal.to_string())?;
+        match self.leadership() {
+            Leadership::Leading { .. } => self.replica.tail_for(follower),
+            Leadership::Not(refusal) | Leadership::Transferring(refusal) => Err(refusal.to_string()),
+        }
     }
 
     /// Executes a control command as the leader.
@@ -334,7 +357,7 @@ impl Group {
 
     /// Trims the entries below `before`. Returns the new start.
     pub async fn trim(&self, before: u64) -> Result<u64, CommandError> {
-        let (tail, _) = self.check_tail().await?;
+        let tail = self.check_tail().await?.tail;
         if before > tail {
             let message = format!("cannot trim before {before}: the tail is {tail}");
             return Err(Refusal::new(Reason::Invalid, message).into());

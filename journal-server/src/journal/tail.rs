@@ -44,11 +44,17 @@ pub struct TailCursor {
     group: Arc<Group>,
     progress: watch::Receiver<Progress>,
     next: u64,
+    _reader: Arc<()>,
 }
 
 impl Group {
     pub fn tail(self: &Arc<Self>, from: u64) -> TailCursor {
-        TailCursor { group: self.clone(), progress: self.progress.watch(), next: from }
+        TailCursor {
+            group: self.clone(),
+            progress: self.progress.watch(),
+            next: from,
+            _reader: self.replica.add_reader(),
+        }
     }
 }
 
@@ -74,6 +80,11 @@ impl TailCursor {
                     // The journal was trimmed between reading the progress and reading the log. Retry with the new
                     // progress.
                     Err(_) if self.was_trimmed() => continue,
+                    // Entries that a notice has committed are uncommitted for openraft, which may truncate them just
+                    // before it installs a snapshot that covers them.
+                    Err(_) if self.group.replica.log().last().is_none_or(|last| last.position + 1 < progress.tail) => {
+                        return Err(TailEnd::Behind { holds_from: progress.tail });
+                    }
                     Err(error) => return Err(TailEnd::Failed(error.to_string())),
                 }
             }

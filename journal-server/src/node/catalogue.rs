@@ -272,7 +272,7 @@ impl Groups {
     /// leader, which learns the current tail by a quorum round (ReadIndex). Other nodes refuse, because they may lag
     /// behind without knowing it.
     pub async fn caught_up(&self) -> Result<(), Refusal> {
-        let (tail, _) = self.system.check_tail().await?;
+        let tail = self.system.check_tail().await?.tail;
         self.applied(tail).await;
         Ok(())
     }

@@ -151,13 +151,13 @@ async fn report_lost_entries(groups: &Groups) {
 /// known.
 async fn catalogue_tail(groups: &Groups) -> anyhow::Result<Option<u64>> {
     let system = groups.system();
-    if let Ok((tail, _)) = system.check_tail().await {
+    if let Ok(tail) = system.check_tail().await.map(|confirmed| confirmed.tail) {
         return Ok(Some(tail));
     }
     let Some((leader, member)) = system.status().leader else { return Ok(None) };
     let peer = groups.shared().peers.get(leader, &member.address);
     let mut client = JournalClient::new(peer.channel());
-    let request = peer.stamped(CheckTailRequest { journal_id: JournalId::SYSTEM.0 });
+    let request = peer.stamped(CheckTailRequest { journal_id: JournalId::SYSTEM.0, follower_may_answer: false });
     Ok(Some(client.check_tail(request).await?.into_inner().tail))
 }
 

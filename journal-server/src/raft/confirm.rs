@@ -18,6 +18,7 @@ use futures::stream::FuturesUnordered;
 use proto::peer::{self, control_reply, control_request};
 
 use super::acknowledged::Acknowledged;
+use super::types::is_majority;
 use super::{Peers, ReplicaStatus};
 use crate::refusal::{self, Refusal};
 
@@ -75,18 +76,13 @@ impl LeaderClaim<'_> {
     }
 }
 
-/// Whether `confirmed_by` is a majority of every configuration that is in force.
-fn is_majority(configs: &[BTreeSet<u64>], confirmed_by: &BTreeSet<u64>) -> bool {
-    configs.iter().all(|voters| 2 * voters.intersection(confirmed_by).count() > voters.len())
-}
-
 impl super::Replica {
     /// This node's answer to a leadership confirmation. Reads the end of the log first and the vote second. In the
     /// opposite order, a later leader could truncate the log between the two reads. The answer would then show the
     /// shorter log with the old term, and the old leader would conclude that this node has lost entries.
     pub fn confirm(&self) -> peer::ConfirmReply {
         let last = self.log.written().map(|id| peer::LogId { term: id.term, position: id.position });
-        peer::ConfirmReply { term: self.log.vote().map_or(0, |vote| vote.term), last }
+        peer::ConfirmReply { term: self.own_term(), last }
     }
 }
 

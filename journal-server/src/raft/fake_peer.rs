@@ -111,7 +111,8 @@ impl peer_server::Peer for FakePeer {
                 let reply = match kind {
                     // Echo the group id in the field `term`, so that the caller can match the answer to its request.
                     Some(control_request::Kind::Heartbeat(heartbeat)) => {
-                        let reply = peer::AppendEntriesReply { term: heartbeat.group_id, outcome: None };
+                        let reply =
+                            peer::AppendEntriesReply { term: heartbeat.group_id, outcome: None, has_readers: false };
                         Some(control_reply::Kind::Heartbeat(reply))
                     }
                     Some(control_request::Kind::Confirm(_)) => (*promised.lock()).map(control_reply::Kind::Confirm),
@@ -140,7 +141,7 @@ impl peer_server::Peer for FakePeer {
             opening_permits.acquire().await.expect("it is never closed").forget();
             let peer::ConfirmReply { term, last } = promised.lock().unwrap_or_default();
             let opened = append_entries_reply::Outcome::Opened(peer::Opened { last });
-            Ok(peer::AppendEntriesReply { term, outcome: Some(opened) })
+            Ok(peer::AppendEntriesReply { term, outcome: Some(opened), has_readers: false })
         });
         Ok(Response::new(first.chain(stream::pending()).boxed()))
     }

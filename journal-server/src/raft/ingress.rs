@@ -15,6 +15,7 @@ use proto::peer::{self, append_entries_reply::Outcome};
 use tokio::time::Instant;
 
 use super::Replica;
+use super::notices::Delivery;
 use super::state_machine::SnapshotData;
 use super::types::{self, Malformed, StoredMembership, TypeConfig, malformed};
 use crate::state;
@@ -46,7 +47,17 @@ impl Replica {
         // While a snapshot is being written, `Log::durable` is `None`, and the leader would conclude that this node has
         // lost entries.
         let peer::ConfirmReply { term, last } = self.confirm();
-        let opened = peer::AppendEntriesReply { term, outcome: Some(Outcome::Opened(peer::Opened { last })) };
+        let opened = (term, Outcome::Opened(peer::Opened { last }));
+        let delivery = Delivery::new(self.progress.clone());
+        // A notice is no request, so it neither reaches openraft nor gets a reply.
+        let requests = requests.filter({
+            let delivery = delivery.clone();
+            move |request| {
+                let notice = request.as_ref().ok().and_then(|request| request.notice);
+                notice.inspect(|id| delivery.on_notice(journal_log::LogId::new(id.term, id.position)));
+                std::future::ready(notice.is_none())
+            }
+        });
 
         // An error that ends the input early is sent as the last reply.
         let (early_end, ended) = tokio::sync::oneshot::channel();
@@ -77,18 +88,21 @@ impl Replica {
             }
         });
         let results = self.raft.stream_append(Box::pin(input)).boxed();
-        let replies = stream::unfold((results, replied_terms), |(mut results, mut terms)| async move {
-            let outcome = match results.next().await? {
-                Ok(result) => result_out(result),
-                Err(fatal) => Outcome::Refused(fatal.to_string()),
-            };
-            let term = terms.recv().await.unwrap_or_default();
-            Some((peer::AppendEntriesReply { term, outcome: Some(outcome) }, (results, terms)))
-        });
-        let last = stream::once(ended).filter_map(|outcome| async move {
-            outcome.ok().map(|outcome| peer::AppendEntriesReply { term: 0, outcome: Some(outcome) })
-        });
-        stream::once(async { opened }).chain(replies).chain(last)
+        let replies =
+            stream::unfold((results, replied_terms, delivery), |(mut results, mut terms, delivery)| async move {
+                let result = results.next().await?;
+                let term = terms.recv().await.unwrap_or_default();
+                if let Ok(Ok(matched)) = &result {
+                    delivery.on_matched(term, matched.as_ref().map(types::segment_id));
+                }
+                let outcome = result.map_or_else(|fatal| Outcome::Refused(fatal.to_string()), result_out);
+                Some(((term, outcome), (results, terms, delivery)))
+            });
+        let last = stream::once(ended).filter_map(|outcome| async move { Some((0, outcome.ok()?)) });
+        let readers = Arc::downgrade(&self.readers);
+        stream::once(async move { opened }).chain(replies).chain(last).map(move |(term, outcome)| {
+            peer::AppendEntriesReply { term, outcome: Some(outcome), has_readers: readers.strong_count() > 1 }
+        })
     }
 
     /// Handles one append request outside a replication stream, such as a heartbeat.
@@ -105,7 +119,7 @@ impl Replica {
                 Outcome::Conflict(peer::Conflict { at: prev.as_ref().map(types::id_out) })
             }
         };
-        Ok(peer::AppendEntriesReply { term, outcome: Some(outcome) })
+        Ok(peer::AppendEntriesReply { term, outcome: Some(outcome), has_readers: false })
     }
 
     pub async fn vote(&self, request: peer::VoteRequest) -> Result<peer::VoteReply, String> {
@@ -359,7 +373,7 @@ mod tests {
             prev: None,
             committed: Some(wire(LogId::new(1, 4))),
             entries: vec![founding(), blank(1, 1), blank(1, 2), blank(1, 3), trim],
-            writers: Vec::new(),
+            ..Default::default()
         };
         replica.heartbeat(request.clone()).await.unwrap();
         replica.progress.watch().wait_for(|progress| progress.start == 3).await.unwrap();
@@ -389,7 +403,7 @@ mod tests {
             prev: None,
             committed: Some(wire(LogId::new(1, ENTRIES))),
             entries: [founding()].into_iter().chain((1..=ENTRIES).map(trim)).collect(),
-            writers: Vec::new(),
+            ..Default::default()
         };
         replica.heartbeat(request).await.unwrap();
         replica.progress.watch().wait_for(|progress| progress.start == ENTRIES / 2).await.unwrap();
@@ -421,7 +435,7 @@ mod tests {
             prev: Some(wire(LogId::new(0, 4999))),
             committed: Some(wire(LogId::new(1, 5000))),
             entries: vec![blank(1, 5000)],
-            writers: Vec::new(),
+            ..Default::default()
         };
         let reply = replica.heartbeat(first).await.unwrap();
         assert!(matches!(reply.outcome, Some(Outcome::Matched(_))), "{reply:?}");
@@ -441,7 +455,7 @@ mod tests {
             prev: prev.map(wire),
             committed: None,
             entries,
-            writers: Vec::new(),
+            ..Default::default()
         };
         let entries = vec![founding(), blank(2, 1), blank(2, 2)];
         replica.heartbeat(append(vote(2, 2), None, entries)).await.unwrap();
@@ -496,7 +510,7 @@ mod tests {
             prev,
             committed: None,
             entries,
-            writers: Vec::new(),
+            ..Default::default()
         };
         let is_matched = |reply: peer::AppendEntriesReply| matches!(reply.outcome, Some(Outcome::Matched(_)));
         assert!(is_matched(replica.heartbeat(append(1, 2, None, entries)).await.unwrap()));

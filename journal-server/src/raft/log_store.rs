@@ -18,10 +18,11 @@ use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use tokio::sync::oneshot;
 
+use super::notices::Notices;
 use super::types::{self, Entry, LogId, TypeConfig, Vote};
 use crate::process::offload::Offload;
 use crate::raft::progress::ProgressTracker;
-use journal_log::{Log, LogId as SegmentId};
+use journal_log::{Kind, Log, LogEntry, LogId as SegmentId};
 
 /// Limits the entries in one replication request, in bytes. A larger entry travels alone.
 pub const REPLICATE_BYTES_MAX: usize = 1 << 20;
@@ -32,12 +33,13 @@ const SCAN_BYTES_MAX: usize = 4 << 20;
 pub struct LogStore {
     log: Log,
     progress: Arc<ProgressTracker>,
+    notices: Arc<Notices>,
     offload: Offload,
 }
 
 impl LogStore {
-    pub fn new(log: Log, progress: Arc<ProgressTracker>, offload: Offload) -> Self {
-        LogStore { log, progress, offload }
+    pub(super) fn new(log: Log, progress: Arc<ProgressTracker>, notices: Arc<Notices>, offload: Offload) -> Self {
+        LogStore { log, progress, notices, offload }
     }
 
     /// Returns an error if the log has failed. A failed log accepts no more changes, so its content differs from what
@@ -175,8 +177,18 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = Entry> + Send,
         I::IntoIter: Send,
     {
-        let entries = entries.into_iter().map(types::log_entry).collect();
-        self.log.append(entries, Box::new(move |result| callback.io_completed(result)));
+        let entries: Vec<LogEntry> = entries.into_iter().map(types::log_entry).collect();
+        if let Some(membership) = entries.iter().rfind(|entry| entry.kind == Kind::Membership) {
+            self.notices.on_membership(membership.id);
+        }
+        let (last, notices) = (entries.last().map(|entry| entry.id), self.notices.clone());
+        let done = move |result: io::Result<()>| {
+            if let (Ok(()), Some(last)) = (&result, last) {
+                notices.on_synced(last);
+            }
+            callback.io_completed(result);
+        };
+        self.log.append(entries, Box::new(done));
         self.check()
     }
 
@@ -234,7 +246,7 @@ mod tests {
             let progress = Arc::new(ProgressTracker::new(u64::MAX));
             let machine = StateMachine::recover(log.clone(), progress.clone(), Offload::Inline, genesis);
             let machine = machine.expect("an empty log has no state");
-            Ok((Open(log.clone()), LogStore::new(log, progress, Offload::Inline), machine))
+            Ok((Open(log.clone()), LogStore::new(log, progress, Arc::default(), Offload::Inline), machine))
         }
     }
 
@@ -252,7 +264,7 @@ mod tests {
         let Ok(Opened::Ready { log, writer, .. }) = opened else { panic!("an empty disk is not damaged") };
         journal_log::spawn_writer_thread(writer, "writer".into()).expect("there are threads");
         let progress = Arc::new(ProgressTracker::new(1));
-        let mut store = LogStore::new(log.clone(), progress.clone(), Offload::Inline);
+        let mut store = LogStore::new(log.clone(), progress.clone(), Arc::default(), Offload::Inline);
         let entry =
             |term, position| journal_log::LogEntry::new(SegmentId::new(term, position), journal_log::Kind::Blank, "");
         let append = async |entries| {
@@ -277,7 +289,7 @@ mod tests {
         let ids = Ids { cluster: 1, node: 1, group: 1 };
         let opened = journal_log::open(FaultDisk::new(7).mount(), Path::new("/1"), ids, Options::default());
         let Ok(Opened::Ready { log, .. }) = opened else { panic!("an empty disk is not damaged") };
-        LogStore::new(log, Arc::new(ProgressTracker::new(1)), Offload::Inline)
+        LogStore::new(log, Arc::new(ProgressTracker::new(1)), Arc::default(), Offload::Inline)
     }
 
     fn entry(term: u64, position: u64, bytes: usize) -> Entry {
@@ -358,7 +370,7 @@ mod tests {
         let progress = Arc::new(ProgressTracker::new(1));
         let reader = progress.watch();
         // `save_committed` alone must publish the commit, because no state machine or writer runs here.
-        let mut store = LogStore::new(log, progress, Offload::Inline);
+        let mut store = LogStore::new(log, progress, Arc::default(), Offload::Inline);
         store.save_committed(Some(types::log_id(SegmentId::new(3, 7)))).await.unwrap();
         assert!(reader.has_changed().unwrap());
         let progress = *reader.borrow();

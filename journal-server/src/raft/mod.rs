@@ -9,12 +9,15 @@ mod confirm;
 #[cfg(test)]
 pub(crate) mod fake_peer;
 pub(crate) mod fenced;
+mod flaw;
+mod follower_tail;
 #[doc(hidden)]
 pub mod fuzz;
 mod ingress;
 pub(crate) mod leader_contact;
 mod log_store;
 mod network;
+mod notices;
 pub mod outcomes;
 mod peers;
 pub mod progress;
@@ -27,6 +30,8 @@ mod types;
 
 pub use crate::raft::fenced::FencedNodes;
 pub use acknowledged::Acknowledged;
+#[doc(hidden)]
+pub use flaw::Flaw;
 pub use ingress::ReplicationAdmission;
 pub use peers::{Dial, MESSAGE_BYTES_MAX, Peer, Peers, SenderIdentity};
 pub use runtime::seed_thread;
@@ -50,13 +55,14 @@ use tokio::time::Instant;
 use self::confirm::LeaderClaim;
 use self::log_store::LogStore;
 use self::network::{MemberConnections, Network};
+use self::notices::Notices;
 use self::responder::{Responder, forwarded};
 use self::state_machine::StateMachine;
 use self::types::{Data, TypeConfig};
 use crate::process::offload::Offload;
 use crate::raft::leader_contact::LeaderContact;
 use crate::raft::outcomes::AppendOutcomes;
-use crate::raft::progress::ProgressTracker;
+use crate::raft::progress::{Progress, ProgressTracker};
 use crate::refusal::{self, Reason, Refusal};
 use crate::state::{self, Command, GroupState, GroupView, Member, Outcome};
 use journal_log::{Kind, Log, LogEntry, Stamp, Version};
@@ -100,8 +106,19 @@ pub struct Replica {
     peers: Arc<Peers>,
     connections: Arc<MemberConnections>,
     contact: Arc<LeaderContact>,
+    notices: Arc<Notices>,
+    /// Each tail reader holds a clone.
+    readers: Arc<()>,
     /// The longest election timeout. A leader waits this long for each answer that confirms its leadership.
     election_timeout: Duration,
+}
+
+/// The answer to a tail check.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ConfirmedTail {
+    pub start: u64,
+    pub tail: u64,
+    pub term: u64,
 }
 
 /// The state of a replica at one moment.
@@ -152,21 +169,27 @@ impl Replica {
         let Parts { group, node, log, progress, offload, peers, genesis, timing, lost } = parts;
         let machine = StateMachine::recover(log.clone(), progress.clone(), offload, genesis)?;
         let (state, frozen) = (machine.watch(), machine.watch_frozen());
-        if matches!(**state.borrow(), GroupState::Catalogue(_)) {
+        let is_catalogue = matches!(**state.borrow(), GroupState::Catalogue(_));
+        if is_catalogue {
             peers.fenced().follow(state.clone());
         }
         let acknowledged = Arc::new(Acknowledged::new(peers.fenced().clone()));
         let connections = Arc::new(MemberConnections::default());
+        let notices = Arc::new(Notices::default());
         let network = Network {
             group,
             log: log.clone(),
             peers: peers.clone(),
             connections: connections.clone(),
             acknowledged: acknowledged.clone(),
+            notices: notices.clone(),
             lost,
         };
-        let store = LogStore::new(log.clone(), progress.clone(), offload);
+        let store = LogStore::new(log.clone(), progress.clone(), notices.clone(), offload);
         let raft = Raft::new(node, Arc::new(config(group, timing)?), network, store, machine).await?;
+        if !is_catalogue {
+            notices.enable(raft.server_metrics());
+        }
         let election_timeout = Duration::from_millis(timing.election_ms_max);
         let contact = Arc::new(LeaderContact::new(2 * election_timeout));
         Ok(Replica {
@@ -182,6 +205,8 @@ impl Replica {
             peers,
             connections,
             contact,
+            notices,
+            readers: Arc::default(),
             election_timeout,
         })
     }
@@ -225,7 +250,7 @@ impl Replica {
 
     /// Returns the linearizable tail (ReadIndex). First a majority confirms this node's leadership, which proves that
     /// no later leader committed anything before this call. Then this node's committed tail is returned.
-    pub async fn check_tail(&self) -> Result<u64, Refusal> {
+    pub async fn check_tail(&self) -> Result<ConfirmedTail, Refusal> {
         let status = self.status();
         if status.role != Role::Leader {
             return Err(refusal::not_leader(status.leader.map(|(_, member)| member.address)));
@@ -243,13 +268,36 @@ impl Replica {
             acknowledged: &self.acknowledged,
             timeout: self.election_timeout,
         };
-        claim.confirm(&status, || self.log.vote().map_or(0, |vote| vote.term)).await?;
+        // A follower may have delivered what this leader has announced: see `notices.rs`. Later notices concern no caller
+        // of this round, and waiting for them would add a round trip under load.
+        let announced_tail = self.notices.announced_tail(status.term);
+        claim.confirm(&status, || self.own_term()).await?;
+        if Flaw::AnnouncedAnswered.is_planted() {
+            let Progress { start, tail, .. } = self.progress.get();
+            return Ok(ConfirmedTail { start, tail: tail.max(announced_tail), term: status.term });
+        }
+        if self.progress.get().tail < announced_tail && !Flaw::AnnouncedIgnored.is_planted() {
+            let settled = self.notices.settled(status.term, announced_tail, &self.progress);
+            tokio::time::timeout(self.election_timeout, settled).await.map_err(|_| refusal::no_quorum())?;
+        }
         // Read the tail only after the confirmation. More entries may have been committed meanwhile, and a follower may
         // already have reported that higher tail to a client, who must never see the tail go back.
         match self.progress.get() {
-            progress if progress.tail_term == status.term => Ok(progress.tail),
+            Progress { start, tail, tail_term, .. } if tail_term == status.term => {
+                Ok(ConfirmedTail { start, tail, term: status.term })
+            }
             _ => Err(refusal::not_leader(None)),
         }
+    }
+
+    /// The latest term in which this node has voted or followed.
+    fn own_term(&self) -> u64 {
+        self.log.vote().map_or(0, |vote| vote.term)
+    }
+
+    /// Counts as a tail reader for as long as the result lives. A follower with readers learns of commits earlier.
+    pub fn add_reader(&self) -> Arc<()> {
+        self.readers.clone()
     }
 
     pub fn node(&self) -> u64 {
@@ -414,9 +462,7 @@ fn is_lag_small(log: &Log, from: u64, tail: u64) -> bool {
     lag == 0 || (lag <= CAUGHT_UP_LAG && cached() == lag)
 }
 
-pub struct ReplicaStatusWatch(
-    openraft::type_config::alias::WatchReceiverOf<TypeConfig, openraft::metrics::RaftServerMetrics<TypeConfig>>,
-);
+pub struct ReplicaStatusWatch(types::ServerMetrics);
 
 impl ReplicaStatusWatch {
     /// False when Raft has stopped.

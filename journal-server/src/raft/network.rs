@@ -13,6 +13,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt};
+use openraft::EntryPayload;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
@@ -27,12 +28,13 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use super::acknowledged::Acknowledged;
+use super::notices::{Announcer, Notices};
 use super::peers::{Peer, Peers};
 use super::runtime::VOTE_TIMEOUT;
 use super::state_machine::SnapshotData;
 use super::types::{self, TypeConfig, Vote};
 use crate::state::Member;
-use journal_log::{self, Log, WriterTable};
+use journal_log::{self, Kind, Log, WriterTable};
 
 /// Limits how many append requests a group may have in flight to one follower (flow control). The limit is above one,
 /// because otherwise each request would wait for the reply to the one before.
@@ -44,6 +46,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// the index instead. The actual delay is longer than this value: tokio's timer rounds up to its next millisecond, so
 /// the request waits half a millisecond on average.
 const COMMIT_LINGER: Duration = Duration::from_micros(1);
+/// Like `COMMIT_LINGER`, for a commit that nothing waits for at the follower. That saves an isolated append a message
+/// to each follower, and the replies.
+const UNAWAITED_COMMIT_LINGER: Duration = Duration::from_millis(100);
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The connections to the other members of one group. openraft creates each [`Link`] once per leadership, and keeps it
@@ -70,6 +75,7 @@ pub struct Network {
     pub peers: Arc<Peers>,
     pub connections: Arc<MemberConnections>,
     pub acknowledged: Arc<Acknowledged>,
+    pub(super) notices: Arc<Notices>,
     /// The links send into this channel the id of every follower that has lost entries, so that the catalogue can
     /// record it as fenced. A report is dropped if the channel is full. That is harmless, because the membership
     /// reconciler also reports [`Acknowledged::detected_losses`], again and again until the catalogue lists those
@@ -91,6 +97,7 @@ pub struct Link {
     connections: Arc<MemberConnections>,
     lane: Lane,
     acknowledged: Arc<Acknowledged>,
+    notices: Arc<Notices>,
     lost: mpsc::Sender<u64>,
 }
 
@@ -104,6 +111,7 @@ impl Network {
             connections: self.connections.clone(),
             lane,
             acknowledged: self.acknowledged.clone(),
+            notices: self.notices.clone(),
             lost: self.lost.clone(),
         }
     }
@@ -282,14 +290,8 @@ impl Link {
         let Some(first) = input.next().await else { return Ok(stream::empty().boxed()) };
         self.refuse_fenced()?;
         let window = Arc::new(Window { free: Semaphore::new(0), in_flight: AtomicUsize::new(0) });
-        let requests = {
-            let feed = Feed { first: Some(first), input: input.fuse(), window: window.clone() };
-            let group = self.group;
-            stream::unfold(feed, move |mut feed| async move {
-                let request = feed.next().await?;
-                Some((request_out(group, request), feed))
-            })
-        };
+        let announcer = Announcer::new(self.notices.clone(), self.target, types::segment_vote(&first.vote).term);
+        let requests = Feed::new(first, input, window.clone(), announcer.clone()).with_notices(self.group);
         // End `requests` explicitly when this replication stream is abandoned, because the connection keeps polling
         // `requests` even if no task awaits the replies. Otherwise `requests` would live for ever, and consume requests
         // that openraft provides for the next replication stream.
@@ -309,16 +311,28 @@ impl Link {
             Ok(opened) => opened.map_err(|status: tonic::Status| broken(&status))?,
             Err(_) => return Err(unreachable("the replication stream cannot be opened in time")),
         };
+        let has_readers = first_reply.as_ref().is_some_and(|reply| reply.has_readers);
         self.check_opening(first_reply)?;
+        announcer.on_reply(None, has_readers);
         window.free.add_permits(PIPELINE);
-        let state = (self, replies, window, Some(given_up));
-        let results = stream::unfold(state, |(link, mut replies, window, given_up)| async move {
+        let state = (self, replies, window, announcer, Some(given_up));
+        let results = stream::unfold(state, |(link, mut replies, window, announcer, given_up)| async move {
             // `given_up` is `None` if the previous result was a failure. The stream of results then ends here.
             let given_up = given_up?;
             let result = loop {
                 let waits = window.in_flight.load(Ordering::Relaxed) > 0;
                 match tokio::time::timeout(IDLE_TIMEOUT, replies.message()).await {
-                    Ok(Ok(Some(reply))) => break link.reply_in(reply),
+                    Ok(Ok(Some(reply))) => {
+                        if matches!(reply.outcome, Some(append_entries_reply::Outcome::Full(_))) {
+                            announcer.on_full();
+                        }
+                        let has_readers = reply.has_readers;
+                        let result = link.reply_in(reply);
+                        if let Ok(Ok(matched)) = &result {
+                            announcer.on_reply(matched.as_ref().map(types::segment_id), has_readers);
+                        }
+                        break result;
+                    }
                     Ok(Ok(None)) => return None,
                     Ok(Err(status)) => break Err(broken(&status)),
                     Err(_) if !waits => continue,
@@ -335,7 +349,7 @@ impl Link {
                 drop(given_up);
                 None
             };
-            Some((result, (link, replies, window, given_up)))
+            Some((result, (link, replies, window, announcer, given_up)))
         });
         Ok(results.boxed())
     }
@@ -433,9 +447,34 @@ struct Feed<S> {
     first: Option<AppendEntriesRequest<TypeConfig>>,
     input: stream::Fuse<S>,
     window: Arc<Window>,
+    announcer: Arc<Announcer>,
+    /// The last entry that may change the follower's state when it is applied. Its commit is never held back for long.
+    last_control: Option<types::LogId>,
+    /// The commit index that was sent last.
+    committed: Option<types::LogId>,
 }
 
 impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Feed<S> {
+    fn new(first: AppendEntriesRequest<TypeConfig>, input: S, window: Arc<Window>, announcer: Arc<Announcer>) -> Self {
+        let last_control = first.prev_log_id;
+        Feed { first: Some(first), input: input.fuse(), window, announcer, last_control, committed: None }
+    }
+
+    /// All messages of the stream. Notices need no place in the window, because they get no reply.
+    fn with_notices(self, group: u64) -> impl Stream<Item = peer::AppendEntries> + use<S> {
+        let notices = stream::unfold(self.announcer.clone(), |announcer| async move {
+            let id = announcer.next().await;
+            let notice = Some(peer::LogId { term: id.term, position: id.position });
+            Some((Some(peer::AppendEntries { notice, ..Default::default() }), announcer))
+        });
+        let requests = stream::unfold(self, move |mut feed| async move {
+            let request = feed.next().await;
+            Some((request.map(|request| request_out(group, request)), feed))
+        });
+        // The end of the requests ends the notices, too.
+        stream::select(requests, notices).scan((), |(), message| std::future::ready(message))
+    }
+
     async fn next(&mut self) -> Option<AppendEntriesRequest<TypeConfig>> {
         self.window.free.acquire().await.ok()?.forget();
         let request = match self.first.take() {
@@ -446,6 +485,13 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Feed<S> {
             }
         };
         self.window.in_flight.fetch_add(1, Ordering::Relaxed);
+        let is_clients =
+            |payload: &_| matches!(payload, EntryPayload::Normal(types::Data { kind: Kind::Entry | Kind::Urgent, .. }));
+        let control = request.entries.iter().rfind(|entry| !is_clients(&entry.payload));
+        self.last_control = self.last_control.max(control.map(|entry| entry.log_id));
+        self.committed = request.leader_commit;
+        let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
+        self.announcer.on_sent(last.as_ref().map(types::segment_id));
         Some(request)
     }
 
@@ -455,7 +501,10 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Feed<S> {
     /// at the same entry or beyond it.
     async fn superseded(&mut self, mut request: AppendEntriesRequest<TypeConfig>) -> AppendEntriesRequest<TypeConfig> {
         while request.entries.is_empty() {
-            match tokio::time::timeout(COMMIT_LINGER, self.input.next()).await {
+            let is_awaited = self.committed < self.last_control
+                || self.announcer.is_awaited(request.leader_commit.as_ref().map(types::segment_id));
+            let linger = if is_awaited { COMMIT_LINGER } else { UNAWAITED_COMMIT_LINGER };
+            match tokio::time::timeout(linger, self.input.next()).await {
                 Ok(Some(later)) => request = later,
                 Ok(None) | Err(_) => break,
             }
@@ -474,6 +523,7 @@ fn request_out(group: u64, rpc: AppendEntriesRequest<TypeConfig>) -> peer::Appen
         committed: rpc.leader_commit.as_ref().map(types::id_out),
         entries,
         writers: types::writers_out(&writers),
+        notice: None,
     }
 }
 
@@ -507,7 +557,7 @@ mod tests {
         use futures::FutureExt;
         let window = Arc::new(Window { free: Semaphore::new(PIPELINE), in_flight: AtomicUsize::new(0) });
         let input = stream::iter((2..).map(request));
-        let mut feed = Feed { first: Some(request(1)), input: input.fuse(), window: window.clone() };
+        let mut feed = Feed::new(request(1), input, window.clone(), Announcer::new(Arc::default(), 2, 1));
         let mut taken = || feed.next().now_or_never().flatten().map(|request| request.entries[0].log_id.index());
         let sent: Vec<u64> = std::iter::from_fn(&mut taken).collect();
         assert_eq!(sent, (1..=PIPELINE as u64).collect::<Vec<_>>());
@@ -515,6 +565,25 @@ mod tests {
         // Each reply allows one more request.
         window.free.add_permits(1);
         assert_eq!((taken(), taken()), (Some(PIPELINE as u64 + 1), None));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_commit_that_nothing_waits_for_is_held_back() {
+        for (kind, has_readers, is_held) in
+            [(Kind::Entry, false, true), (Kind::Entry, true, false), (Kind::Control, false, false)]
+        {
+            let entry = types::entry(journal_log::LogEntry::new(LogId::new(1, 1), kind, "x")).unwrap();
+            let id = Some(entry.log_id);
+            let commit = AppendEntriesRequest { prev_log_id: id, entries: Vec::new(), leader_commit: id, ..request(1) };
+            let first = AppendEntriesRequest { entries: vec![entry], ..request(1) };
+            let window = Arc::new(Window { free: Semaphore::new(PIPELINE), in_flight: AtomicUsize::new(0) });
+            let announcer = Announcer::new(Arc::default(), 2, 1);
+            announcer.on_reply(None, has_readers);
+            let mut feed = Feed::new(first, stream::iter([commit]).chain(stream::pending()), window, announcer);
+            let began = tokio::time::Instant::now();
+            assert!(feed.next().await.is_some() && feed.next().await.is_some());
+            assert_eq!(began.elapsed() >= UNAWAITED_COMMIT_LINGER, is_held, "{kind:?}, readers: {has_readers}");
+        }
     }
 
     /// Creates the link from the leader of `term` to a follower.
@@ -534,6 +603,7 @@ mod tests {
             peers: Arc::new(fake_peer::peers()),
             connections: Arc::default(),
             acknowledged: Arc::default(),
+            notices: Arc::default(),
             lost: mpsc::channel(1).0,
         };
         network.link(2, &member, Lane::Bulk)

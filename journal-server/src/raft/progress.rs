@@ -1,6 +1,7 @@
 //! The progress of one group on this node: the high watermarks that readers follow.
 //!
-//! Only Raft's log storage (on commit) and its state machine (on apply and trim) advance them. They never decrease.
+//! Only Raft's log storage (on commit), a leader's notices (`notices.rs`) and the state machine (on apply and trim)
+//! advance them. They never decrease.
 
 use tokio::sync::watch;
 

@@ -235,6 +235,15 @@ pub(super) fn membership_in(from: peer::Membership) -> Result<Membership, Malfor
     Membership::new(configs, nodes).map_err(|error| malformed(error.to_string()))
 }
 
+/// Follows openraft's role, vote and membership.
+pub type ServerMetrics =
+    openraft::type_config::alias::WatchReceiverOf<TypeConfig, openraft::metrics::RaftServerMetrics<TypeConfig>>;
+
+/// Whether `nodes` are a majority of every configuration that is in force.
+pub fn is_majority(configs: &[BTreeSet<u64>], nodes: &BTreeSet<u64>) -> bool {
+    configs.iter().all(|voters| 2 * voters.intersection(nodes).count() > voters.len())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
