@@ -7,12 +7,14 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use tokio::time::{Instant, sleep};
 
+use crate::adapter::Adapter;
 use crate::layout::{self, ClusterLayout};
 use crate::node::Node;
 use crate::ports::{self, Ports, is_free};
 use crate::process::sibling_program;
 use crate::proxy::Proxy;
 use crate::tls;
+use crate::zones::Border;
 
 /// The configuration of a cluster.
 #[derive(Debug, Clone)]
@@ -31,6 +33,8 @@ pub struct Options {
     /// Whether nodes connect to each other through proxies, so that a test can inject network faults between them.
     /// Clients always connect directly, so the faults do not affect their connections.
     pub links: bool,
+    /// Puts each node into a zone of its own, with this round trip to everything outside: see [`Cluster::admit`].
+    pub zones: Option<Duration>,
     /// Whether all nodes and clients use TLS, with an authority and certificates made for this cluster.
     pub tls: bool,
     /// Names of additional clients that get certificates.
@@ -51,6 +55,7 @@ impl Default for Options {
             base_port: None,
             server: None,
             links: false,
+            zones: None,
             tls: false,
             extra_clients: Vec::new(),
             flags: Vec::new(),
@@ -66,6 +71,7 @@ pub struct Cluster {
     nodes: Vec<Node>,
     /// The proxies. Each key is a pair of node numbers: (the node that dials, the node that listens).
     links: BTreeMap<(usize, usize), Proxy>,
+    borders: Vec<Border>,
     dir: PathBuf,
     tls: bool,
     pub(crate) ready_timeout: Duration,
@@ -125,9 +131,15 @@ impl Cluster {
             tls::issue(&dir.join(TLS), &names)?;
         }
         let links = if options.links { make_links(&layout).await? } else { BTreeMap::new() };
-        let mut nodes = Vec::new();
+        let (mut nodes, mut borders) = (Vec::new(), Vec::new());
         for (number, node) in layout.nodes.iter().enumerate() {
             let mut flags = layout.flags_of(number);
+            if let Some(round_trip) = options.zones {
+                let inside = ports::local(ports.of(number, 2));
+                borders.push(Border::start(node.address(), inside, round_trip)?);
+                flags.retain(|flag| !flag.starts_with("--listen="));
+                flags.push(format!("--listen={inside}"));
+            }
             let overrides: Vec<String> = (0..layout.nodes.len())
                 .filter_map(|other| {
                     let link = links.get(&(number, other))?;
@@ -147,6 +159,7 @@ impl Cluster {
         Ok(Cluster {
             nodes,
             links,
+            borders,
             dir,
             tls: options.tls,
             ready_timeout: options.ready_timeout,
@@ -174,6 +187,14 @@ impl Cluster {
     /// or 4 for any other use. These are the last five of the ten ports that are reserved for node `number`.
     pub fn adapter_port(&self, number: usize, which: u16) -> u16 {
         self._ports.of(number, 5 + which)
+    }
+
+    /// Puts an adapter into the zone of node `number`, if there are zones. Call this right after its start, before it
+    /// connects.
+    pub fn admit(&self, number: usize, adapter: &Adapter) {
+        if let (Some(border), Some(pid)) = (self.borders.get(number), adapter.pid()) {
+            border.admit(pid);
+        }
     }
 
     /// The addresses of the initial members, in order.

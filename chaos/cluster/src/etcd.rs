@@ -7,18 +7,26 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use tokio::time::{Instant, sleep};
 
+use crate::ports::local;
+use crate::zones::Border;
 use crate::{Ports, Process, Signal, get};
 
 /// A running etcd cluster. Dropping it kills its members.
 pub struct Etcd {
     members: Vec<Process>,
     ports: Ports,
+    _borders: Vec<Border>,
 }
 
 impl Etcd {
     /// Starts three members with their data in `dir`, and waits until they have a leader.
     pub async fn start(program: &Path, dir: &Path) -> anyhow::Result<Etcd> {
-        Etcd::start_members(program, dir, 3, Ports::claim()?).await
+        Etcd::start_in(program, dir, None).await
+    }
+
+    /// Like `start`. `zones` is the round trip between the members. Clients are not delayed.
+    pub async fn start_in(program: &Path, dir: &Path, zones: Option<Duration>) -> anyhow::Result<Etcd> {
+        Etcd::start_members(program, dir, 3, Ports::claim()?, zones).await
     }
 
     /// Like `start`, with a single member.
@@ -29,15 +37,25 @@ impl Etcd {
     /// Like `alone`, but reuses the ports of a member that was killed. The member is named `m0`, and starts from
     /// `dir/m0/data` if the caller has restored data there.
     pub async fn alone_at(ports: Ports, program: &Path, dir: &Path) -> anyhow::Result<Etcd> {
-        Etcd::start_members(program, dir, 1, ports).await
+        Etcd::start_members(program, dir, 1, ports, None).await
     }
 
-    async fn start_members(program: &Path, dir: &Path, count: usize, ports: Ports) -> anyhow::Result<Etcd> {
+    async fn start_members(
+        program: &Path,
+        dir: &Path,
+        count: usize,
+        ports: Ports,
+        zones: Option<Duration>,
+    ) -> anyhow::Result<Etcd> {
         let list: Vec<_> = (0..count).map(|n| format!("m{n}=http://127.0.0.1:{}", ports.of(n, 1))).collect();
-        let mut members = Vec::new();
+        let (mut members, mut borders) = (Vec::new(), Vec::new());
         for number in 0..count {
             let client = format!("http://127.0.0.1:{}", ports.of(number, 0));
             let peer = format!("http://127.0.0.1:{}", ports.of(number, 1));
+            let inside = local(ports.of(number, if zones.is_some() { 2 } else { 1 }));
+            if let Some(round_trip) = zones {
+                borders.push(Border::start(local(ports.of(number, 1)), inside, round_trip)?);
+            }
             let home = dir.join(format!("m{number}"));
             std::fs::create_dir_all(&home)?;
             let mut command = Command::new(program);
@@ -46,13 +64,13 @@ impl Etcd {
                 .arg("--data-dir")
                 .arg(home.join("data"))
                 .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
-                .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer])
+                .args(["--listen-peer-urls", &format!("http://{inside}"), "--initial-advertise-peer-urls", &peer])
                 .args(["--initial-cluster", &list.join(","), "--initial-cluster-state", "new"])
                 // Raise the quota to 8 GiB, because a benchmark's load would use up the default in a few minutes.
                 .args(["--quota-backend-bytes", "8589934592"]);
             members.push(Process::spawn(command, &home.join("log"))?);
         }
-        let etcd = Etcd { members, ports };
+        let etcd = Etcd { members, ports, _borders: borders };
         etcd.wait_ready().await?;
         Ok(etcd)
     }

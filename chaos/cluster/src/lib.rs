@@ -26,6 +26,7 @@ pub mod procfs;
 pub mod proxy;
 mod slow_disk;
 mod tls;
+mod zones;
 
 pub use adapter::{Adapter, AdapterOptions, tempdir_in_memory};
 pub use cluster::{Cluster, Options};

@@ -65,7 +65,9 @@ impl Deployment {
         let adapters: Vec<_> = (0..adapters)
             .map(|number| {
                 let port = cluster.adapter_port(number, 0);
-                start(&dir, number, port, cluster.endpoints(), flags(&cluster, &name_of(number), port))
+                let adapter = start(&dir, number, port, cluster.endpoints(), flags(&cluster, &name_of(number), port));
+                cluster.admit(number, &adapter);
+                adapter
             })
             .collect();
         for adapter in &adapters {
