@@ -63,8 +63,6 @@ pub struct AdapterProfile {
     pub keepers: u32,
     /// On average, one in this many client calls is a compaction.
     pub compact_in: u32,
-    /// Whether adapters read the journal from the nearest node instead of the leader.
-    pub nearest: bool,
     /// Whether the store has partitions, one of which a client floods.
     pub floods: bool,
 }
@@ -89,7 +87,6 @@ impl AdapterProfile {
             watchers: rng.random_range(1..4),
             keepers: rng.random_range(0..3),
             compact_in: *[20, 60, 400].choose(rng).expect("not empty"),
-            nearest: rng.random_bool(0.3),
             floods: rng.random_bool(0.5),
         }
     }
@@ -103,7 +100,6 @@ impl AdapterProfile {
         self.watchers = 2;
         self.keepers = 1;
         self.compact_in = 400;
-        self.nearest = false;
         self.floods = false;
     }
 }

@@ -49,7 +49,6 @@ pub const FLAGS: &[Flag] = &[
     flag(JOURNAL, "journal", "NAME", "kubernetes", "The journal that holds the data; `journal create` makes it"),
     flag(JOURNAL, "ephemeral", "", "", "Run without journal nodes; all data is lost when the process exits"),
     flag(JOURNAL, "unsafe-no-fsync", "", "", "Accepted only with --ephemeral, which never syncs anyway"),
-    flag(JOURNAL, "tail-from", "leader|nearest", "leader", "Which node entries are read from"),
     flag(JOURNAL, "journal-ca-file", "FILE", "", "CA certificates for verifying the journal's nodes"),
     flag(JOURNAL, "journal-cert-file", "FILE", "", "The certificate that this adapter presents to the journal"),
     flag(JOURNAL, "journal-key-file", "FILE", "", "The private key of --journal-cert-file"),

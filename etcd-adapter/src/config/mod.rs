@@ -149,7 +149,6 @@ pub struct Journal {
     pub endpoints: Vec<String>,
     pub tls: Option<journal_client::Tls>,
     pub allow_plaintext: bool,
-    pub nearest: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -441,17 +440,11 @@ fn build_journal(g: &mut GivenValues, otherwise: &str) -> Journal {
         g.problems.push("journal-ca-file: it is required when journal-cert-file is set".into());
     }
     let server_name = g.text("journal-server-name").map(str::to_owned);
-    let nearest = g.get("tail-from", |text| match text {
-        "leader" => Ok(false),
-        "nearest" => Ok(true),
-        _ => Err("write leader or nearest".into()),
-    });
     Journal {
         name: name.unwrap_or_else(|| "kubernetes".parse().expect("a valid journal name")),
         endpoints,
         tls: ca.map(|ca| journal_client::Tls { ca, identity, server_name }),
         allow_plaintext: g.get("journal-allow-plaintext", values::boolean).unwrap_or(false),
-        nearest: nearest.unwrap_or(false),
     }
 }
 

@@ -81,7 +81,7 @@ impl Adapters {
         let mut machines = Vec::new();
         for number in 0..profile.adapters {
             let (name, host) = (format!("a{}", number + 1), Host(FIRST_HOST + number as u8));
-            machines.push(machine(&world, &profile, &history, &uploads, name, host, &mut rng));
+            machines.push(machine(&world, &history, &uploads, name, host, &mut rng));
         }
         let endpoints: Vec<Endpoint> = machines.iter().map(|machine| Endpoint::new(&net, machine)).collect();
         machines.iter().for_each(|machine| machine.set_enabled(true));
@@ -140,7 +140,7 @@ impl Adapters {
     pub fn add(&mut self, name: &str) -> Arc<Machine> {
         let host = Host(FIRST_HOST + self.machines.len() as u8);
         let (history, uploads) = (&self.history, &self.uploads);
-        let machine = machine(&self.world, &self.profile, history, uploads, name.to_owned(), host, &mut self.rng);
+        let machine = machine(&self.world, history, uploads, name.to_owned(), host, &mut self.rng);
         self.machines.push(machine.clone());
         tokio::spawn(record_states(vec![machine.clone()], self.history.clone()));
         machine
@@ -351,7 +351,6 @@ impl Adapters {
 
 fn machine(
     world: &World,
-    profile: &AdapterProfile,
     history: &CallHistory,
     uploads: &Uploads,
     name: String,
@@ -367,8 +366,8 @@ fn machine(
     } else {
         world.endpoints()
     };
-    let (nearest, bug, uploads) = (profile.nearest, world.bug, uploads.clone());
-    let options = MachineOptions { name, host, endpoints, nearest, bug, uploads, clock: None, seed: rng.random() };
+    let (bug, uploads) = (world.bug, uploads.clone());
+    let options = MachineOptions { name, host, endpoints, bug, uploads, clock: None, seed: rng.random() };
     Machine::new(options, &world.wire, &world.trace, history)
 }
 

@@ -52,7 +52,6 @@ pub enum End {
 pub struct Machine {
     pub name: String,
     pub host: Host,
-    nearest: bool,
     clock: Option<WallClock>,
     wire: Wire,
     trace: Trace,
@@ -95,7 +94,6 @@ pub struct MachineOptions {
     pub name: String,
     pub host: Host,
     pub endpoints: Vec<String>,
-    pub nearest: bool,
     pub bug: Option<PlantedBug>,
     pub uploads: Uploads,
     /// The wall clock. `None` for one that each restart resets.
@@ -109,7 +107,7 @@ const RESTART: Duration = Duration::from_millis(200);
 impl Machine {
     pub fn new(options: MachineOptions, wire: &Wire, trace: &Trace, history: &CallHistory) -> Arc<Machine> {
         let state = State {
-            config: config(&options.name, options.host, &options.endpoints, options.nearest),
+            config: config(&options.name, options.host, &options.endpoints),
             rng: StdRng::seed_from_u64(options.seed),
             wipes: 0,
             served: Vec::new(),
@@ -121,7 +119,6 @@ impl Machine {
             exits: Vec::new(),
         };
         let machine = Arc::new(Machine {
-            nearest: options.nearest,
             clock: options.clock,
             name: options.name,
             host: options.host,
@@ -145,7 +142,7 @@ impl Machine {
 
     /// Changes the flags for the next start: the nodes' addresses, and `--initial-cluster-state=existing`.
     pub fn configure(&self, endpoints: &[String], joins_existing: bool) {
-        self.state.lock().config = Config { joins_existing, ..config(&self.name, self.host, endpoints, self.nearest) };
+        self.state.lock().config = Config { joins_existing, ..config(&self.name, self.host, endpoints) };
     }
 
     /// The data directory, and how often the machine has lost it.
@@ -378,7 +375,7 @@ impl Machine {
     }
 }
 
-fn config(name: &str, host: Host, endpoints: &[String], nearest: bool) -> Config {
+fn config(name: &str, host: Host, endpoints: &[String]) -> Config {
     let url = format!("http://{}", host.address());
     let flags = [
         "etcd-adapter".to_owned(),
@@ -388,7 +385,6 @@ fn config(name: &str, host: Host, endpoints: &[String], nearest: bool) -> Config
         format!("--initial-advertise-peer-urls=http://{name}.peer:2380"),
         format!("--journal-endpoints={}", endpoints.join(",")),
         "--journal-allow-plaintext=true".to_owned(),
-        format!("--tail-from={}", if nearest { "nearest" } else { "leader" }),
         "--max-request-bytes=131072".to_owned(),
         "--serving-threads=0".to_owned(),
         "--watch-progress-notify-interval=700ms".to_owned(),

@@ -95,8 +95,8 @@ impl Finder {
             }
         };
         let connector = Arc::new(CountingConnector { connector, metrics });
-        let tail_from = if source.nearest { TailFrom::Nearest } else { TailFrom::Leader };
-        let cluster = Cluster::new(source.endpoints.clone(), connector, Settings { tail_from, ..Settings::default() })?;
+        let settings = Settings { tail_from: TailFrom::Nearest, ..Settings::default() };
+        let cluster = Cluster::new(source.endpoints.clone(), connector, settings)?;
         Ok(Finder::Cluster(Box::new((cluster, source.clone(), env.own_cluster.clone()))))
     }
 

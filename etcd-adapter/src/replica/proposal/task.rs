@@ -35,6 +35,8 @@ const COMMANDS_LEVEL: u32 = 1;
 /// Entries under way at once: one that the nodes are syncing, and one in transit to them. More would make batches
 /// smaller, and each batch costs work on every node.
 const IN_FLIGHT_MAX: usize = 2;
+/// Limits the entries whose append is unanswered. They include applied ones, which no longer count as under way.
+const UNANSWERED_MAX: usize = 16;
 /// Interval between two status reports.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
 /// Shortest and longest pause between attempts to reach a leader (exponential backoff).
@@ -264,7 +266,7 @@ impl Proposals {
             if let Some(end) = self.take_action() {
                 return end;
             }
-            if tickets.len() < IN_FLIGHT_MAX
+            if self.has_room(&tickets)
                 && self.hello.is_none()
                 && let Some((seq, entry)) = self.next_entry()
             {
@@ -314,6 +316,13 @@ impl Proposals {
                 () = woken => {}
             }
         }
+    }
+
+    /// Whether another entry may be sent. An entry that came from a near follower is applied one round trip before the
+    /// leader's answer arrives, and frees its place then.
+    fn has_room(&self, tickets: &VecDeque<InFlight>) -> bool {
+        let is_one_applied = || self.shared.outbox.lock().unresolved.len() < IN_FLIGHT_MAX;
+        tickets.len() < IN_FLIGHT_MAX || (tickets.len() < UNANSWERED_MAX && is_one_applied())
     }
 
     async fn send(&self, appender: &dyn Appender, tickets: &mut VecDeque<InFlight>, entries: Vec<(u64, bool, Entry)>) {

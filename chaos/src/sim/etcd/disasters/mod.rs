@@ -114,7 +114,6 @@ impl Disasters {
                 name: format!("a{}", number + 1),
                 host: Host(FIRST_ADAPTER + number),
                 endpoints: nodes.endpoints(),
-                nearest: rng.random_bool(0.3),
                 bug: world.bug,
                 uploads: Default::default(),
                 clock: Some(clock.clone()),

@@ -152,7 +152,6 @@ impl Healing {
                 name: format!("a{}", number + 1),
                 host: Host(FIRST_ADAPTER + number),
                 endpoints: endpoints.clone(),
-                nearest: self.rng.random_bool(0.3),
                 bug: world.bug,
                 uploads: Default::default(),
                 clock: Some(WallClock::new(move || trace.wall_clock_ms())),
