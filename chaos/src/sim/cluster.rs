@@ -45,7 +45,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 const OWN: u32 = 900_000;
 /// The appender number of appends that only probe whether the cluster works again. Their outcomes are not recorded, so
 /// the final check leaves their entries out.
-const PROBE: u32 = u32::MAX;
+pub const PROBE: u32 = u32::MAX;
 
 impl TestCluster {
     /// Starts all nodes, creates the journal and starts the readers, but no appenders yet.
@@ -190,11 +190,11 @@ fn own_payload(id: EntryId) -> Bytes {
     id.payload(200)
 }
 
-/// Starts three readers, spread over the two client hosts. One reads from the leader, and the other two each read from
-/// a fixed node.
+/// Starts three readers, spread over the two client hosts. One reads from the leader and the near node, and the other
+/// two each read from a fixed node.
 fn readers(world: &World, journals: &[Arc<RemoteJournal>], stop: &CancellationToken) -> Vec<JoinHandle<Position>> {
     let from = |host: usize| TailFrom::Node(world.nodes[host].host.address());
-    let plans = [("r-leader", 0, TailFrom::Leader), ("r-n1", 0, from(0)), ("r-n3", 1, from(2))];
+    let plans = [("r-nearest", 0, TailFrom::Nearest), ("r-n1", 0, from(0)), ("r-n3", 1, from(2))];
     let readers = plans.into_iter().map(|(name, journal, from)| Reader {
         name: name.to_owned(),
         journal: journals[journal].clone(),

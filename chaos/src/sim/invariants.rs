@@ -3,6 +3,7 @@
 //! The answers that clients got are checked at the end, by [`crate::check`]. This module checks four invariants
 //! immediately: all readers receive the same entry at a given position; all nodes agree on the term of a committed
 //! position; a term has at most one leader; and a durable vote survives a restart.
+//! [`super::world::World::check_tail`] checks a fifth: a tail check returns every node's tail, and nothing uncommitted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

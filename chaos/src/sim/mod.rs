@@ -23,9 +23,11 @@ mod reader;
 mod repair;
 mod run;
 mod scenarios;
+mod stage;
 mod trace;
 mod wire;
 mod world;
+mod zones;
 
 pub use planted_bugs::PlantedBug;
 pub use run::{Options, Outcome, run};

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use journal_log::disk::{File, Fs, Space};
+use journal_server::raft::Flaw;
 
 /// A bug that the simulation should find.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,10 +44,14 @@ pub enum PlantedBug {
     SilenceAsEvidence,
     /// A rebuild takes the log of a surviving node, even if an adapter has more.
     SurvivorWins,
+    /// A follower answers a tail check from its own log and that of the other follower.
+    QuorumRead,
+    /// A follower delivers too early, or a tail check ignores that followers deliver early.
+    Raft(Flaw),
 }
 
 impl PlantedBug {
-    pub const ALL: [(&'static str, PlantedBug); 16] = [
+    pub const ALL: [(&'static str, PlantedBug); 21] = [
         ("nothing-synced", PlantedBug::NothingSynced),
         ("segments-not-synced", PlantedBug::SegmentsNotSynced),
         ("cache-trusted", PlantedBug::CacheTrusted),
@@ -63,6 +68,11 @@ impl PlantedBug {
         ("archive-spliced", PlantedBug::ArchiveSpliced),
         ("silence-as-evidence", PlantedBug::SilenceAsEvidence),
         ("survivor-wins", PlantedBug::SurvivorWins),
+        ("quorum-read", PlantedBug::QuorumRead),
+        ("announced-ignored", PlantedBug::Raft(Flaw::AnnouncedIgnored)),
+        ("announced-answered", PlantedBug::Raft(Flaw::AnnouncedAnswered)),
+        ("unsynced-announced", PlantedBug::Raft(Flaw::Unsynced)),
+        ("earlier-term", PlantedBug::Raft(Flaw::EarlierTerm)),
     ];
 }
 

@@ -164,6 +164,13 @@ impl Profile {
         }
     }
 
+    /// Gives two of three worlds a latency between each pair of zones.
+    pub fn draw_zones(&mut self, rng: &mut StdRng) {
+        if rng.random_ratio(2, 3) {
+            self.latency.zones = [(); 3].map(|()| ms(rng.random_range(2..12)));
+        }
+    }
+
     pub fn draw(rng: &mut StdRng, nodes: Option<usize>) -> Profile {
         let drawn = if rng.random_bool(0.3) { 5 } else { 3 };
         let share = *[0.2, 0.4, 0.7].choose(rng).expect("not empty");
@@ -181,6 +188,7 @@ impl Profile {
             spread: ms(*[1, 3, 10].choose(rng).expect("not empty")),
             spike_in: *[0, 50, 300].choose(rng).expect("not empty"),
             spike: ms(rng.random_range(20..300)),
+            zones: Default::default(),
         };
         let disk = DiskSpeed {
             least: ms(rng.random_range(0..2)),

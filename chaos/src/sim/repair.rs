@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use super::cluster::{TestCluster, eventually};
 use super::flip;
 use super::node::{DATA_DIR, End};
-use super::scenarios::{group, heal};
+use super::stage::{group, heal};
 use super::wire::Host;
 use crate::check::history::Outcome;
 

@@ -46,6 +46,7 @@ pub struct Options {
 }
 
 const ADAPTERS_SEED_MASK: u64 = 0x6164_6170_7465_7273;
+const ZONES_SEED_MASK: u64 = 0x7a_6f6e_6573;
 
 /// Runs the simulation of a seed. If the program overrides the system calls for time and randomness (see
 /// [`super::clock`]), the process keeps the simulated clock even after this function returns.
@@ -66,6 +67,7 @@ fn run_here(seed: u64, options: Options) -> Outcome {
         let trace = Trace::new(options.detail);
         let mut rng = StdRng::seed_from_u64(seed);
         let mut profile = Profile::draw(&mut rng, options.nodes);
+        profile.draw_zones(&mut StdRng::seed_from_u64(seed ^ ZONES_SEED_MASK));
         let adapters = options.adapters.or(options.scenario.and_then(Scenario::adapters));
         if let Some(adapters) = adapters {
             // Use a separate generator, so that adding adapters does not change the random choices for the nodes.
@@ -77,6 +79,9 @@ fn run_here(seed: u64, options: Options) -> Outcome {
         }
         if let Some(bug) = options.bug {
             profile.expose(bug);
+            if let PlantedBug::Raft(flaw) = bug {
+                flaw.plant();
+            }
         }
         trace.event(format_args!("seed {seed}: {profile:?}"));
         let world = World::new(&mut rng, profile, options.bug, trace.clone());

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use journal_client::{Journal, TrimPolicy};
 use journal_log::disk::fault::{Fault, Op};
 use journal_log::{Kind, Stamp};
-use journal_server::journal::{Group, Leadership};
+use journal_server::journal::Leadership;
 use journal_server::process::fatal::ExitReason;
 use journal_server::raft::Role;
 use journal_server::state::{Command, LEVEL};
@@ -26,7 +26,9 @@ use super::etcd::healing::Story;
 use super::node::End;
 use super::profile::{DiskSpeed, Profile};
 use super::repair;
+use super::stage::{cut, cut_off, group, heal, leads, roles};
 use super::wire::{Host, Latency};
+use super::zones;
 use crate::check::history::Outcome;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,6 +80,7 @@ pub enum Scenario {
     /// Disks, machines and zones are lost, and there is no operator.
     Healing(Story),
     Adapters(etcd::Scenario),
+    Zones(zones::Story),
 }
 
 const fn ms(ms: u64) -> Duration {
@@ -85,7 +88,7 @@ const fn ms(ms: u64) -> Duration {
 }
 
 impl Scenario {
-    pub const ALL: [(&'static str, Scenario); 45] = [
+    pub const ALL: [(&'static str, Scenario); 56] = [
         ("commit-hint", Scenario::CommitHint),
         ("wiped-voter", Scenario::WipedVoter),
         ("page-cache", Scenario::PageCache),
@@ -131,6 +134,17 @@ impl Scenario {
         ("lost-majority", Scenario::Adapters(etcd::Scenario::LostMajority)),
         ("full-partition", Scenario::Adapters(etcd::Scenario::FullPartition)),
         ("cold-starts", Scenario::Adapters(etcd::Scenario::ColdStarts)),
+        ("late-reply", Scenario::Zones(zones::Story::LateReply)),
+        ("only-announced", Scenario::Zones(zones::Story::OnlyAnnounced)),
+        ("unsynced", Scenario::Zones(zones::Story::Unsynced)),
+        ("lost-batch", Scenario::Zones(zones::Story::LostBatch)),
+        ("earlier-term", Scenario::Zones(zones::Story::EarlierTerm)),
+        ("new-node", Scenario::Zones(zones::Story::NewNode)),
+        ("five-voters", Scenario::Zones(zones::Story::FiveVoters)),
+        ("full-follower", Scenario::Zones(zones::Story::FullFollower)),
+        ("snapshot-over-delivered", Scenario::Zones(zones::Story::Snapshot)),
+        ("round-trips", Scenario::Zones(zones::Story::RoundTrips)),
+        ("leader-out-of-reach", Scenario::Zones(zones::Story::LeaderOutOfReach)),
     ];
 
     /// The number of adapters that the scenario needs.
@@ -153,7 +167,9 @@ impl Scenario {
         if let Some(adapters) = &mut profile.adapters {
             adapters.set_for_scenario();
         }
-        profile.latency = Latency { least: ms(0), spread: ms(2), spike_in: 0, spike: ms(0) };
+        let is_random = matches!(self, Scenario::Disasters | Scenario::Healing(Story::Random));
+        let zones = if is_random { profile.latency.zones } else { Default::default() };
+        profile.latency = Latency { least: ms(0), spread: ms(2), spike_in: 0, spike: ms(0), zones };
         profile.disk = DiskSpeed { least: ms(0), spread: ms(3), spike_in: 0, spike: ms(0) };
         if self == Scenario::Adapters(etcd::Scenario::FullDisks) {
             profile.sizes.disk_bytes = 28 << 20;
@@ -163,6 +179,9 @@ impl Scenario {
         }
         if let Scenario::Healing(story) = self {
             story.set(profile, rng);
+        }
+        if let Scenario::Zones(story) = self {
+            story.set(profile);
         }
         if self == Scenario::FaultsInRepair {
             // Large entries push the damaged entry out of the node's memory quickly, so that a read finds the damage.
@@ -193,6 +212,7 @@ impl Scenario {
             Scenario::FaultsInRepair => repair::faults_in_repair(cluster, rng).await,
             Scenario::AboveLevel => above_level(cluster).await,
             Scenario::Upgrade => upgrade(cluster).await,
+            Scenario::Zones(story) => story.run(cluster, rng).await,
             Scenario::Disasters | Scenario::Healing(_) | Scenario::Adapters(_) => {
                 anyhow::bail!("{self:?} needs adapters")
             }
@@ -645,47 +665,6 @@ fn has_entry(cluster: &TestCluster, host: Host, payload: &[u8]) -> bool {
     let from = log.first_position();
     let entries = log.read_blocking(from, log.last().map_or(0, |last| last.position + 1), 1 << 20).unwrap_or_default();
     entries.iter().any(|entry| entry.body == payload)
-}
-
-/// Returns the journal's leader first, then its two followers.
-fn roles(cluster: &TestCluster) -> anyhow::Result<[Host; 3]> {
-    let leader = cluster.world.leader(cluster.journals[0].id().0).context("the journal has no leader")?;
-    let others: Vec<Host> = cluster.operator.used().into_iter().filter(|host| *host != leader).collect();
-    Ok([leader, others[0], others[1]])
-}
-
-fn cut(cluster: &TestCluster, a: Host, b: Host, cut: bool) {
-    for (from, to) in [(a, b), (b, a)] {
-        if cut {
-            cluster.world.wire.cut(from, to);
-        } else {
-            cluster.world.wire.restore_link(from, to);
-        }
-    }
-}
-
-/// Cuts the links between a node and all other nodes, or restores them. Clients still reach the node.
-fn cut_off(cluster: &TestCluster, host: Host, off: bool) {
-    for other in cluster.operator.used().into_iter().filter(|other| *other != host) {
-        cut(cluster, host, other, off);
-    }
-}
-
-pub async fn heal(cluster: &TestCluster) -> anyhow::Result<()> {
-    cluster.world.wire.restore_all_links();
-    for host in cluster.operator.used() {
-        cluster.world.node(host).disk().heal();
-        cluster.world.node(host).set_enabled(true);
-    }
-    cluster.recovers().await
-}
-
-pub fn group(cluster: &TestCluster, host: Host) -> Option<Arc<Group>> {
-    cluster.world.node(host).server()?.groups()?.get(cluster.journals[0].id().0).ok()
-}
-
-fn leads(cluster: &TestCluster, host: Host) -> bool {
-    group(cluster, host).is_some_and(|group| group.status().role == Role::Leader)
 }
 
 fn term(cluster: &TestCluster, host: Host) -> Option<u64> {

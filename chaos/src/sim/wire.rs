@@ -36,6 +36,11 @@ impl Host {
         format!("10.0.0.{}:7400", self.0)
     }
 
+    /// Hosts are spread over three zones in turn.
+    fn zone(self) -> usize {
+        usize::from(self.0 % 3)
+    }
+
     fn of(address: &str) -> Option<Host> {
         let address: SocketAddr = address.parse().ok()?;
         match address.ip() {
@@ -70,6 +75,8 @@ pub struct Latency {
     pub spike_in: u32,
     /// The most that a spike adds to the latency.
     pub spike: Duration,
+    /// Added between two zones, in each direction. The index is the third zone.
+    pub zones: [Duration; 3],
 }
 
 #[derive(Clone)]
@@ -271,10 +278,13 @@ impl Wire {
 
 impl Switch {
     fn latency(&mut self, from: Host, to: Host) -> Duration {
-        let Latency { least, spread, spike_in, spike } = self.latency;
+        let Latency { least, spread, spike_in, spike, zones } = self.latency;
         let mut latency = least + spread.mul_f64(self.rng.random::<f64>());
         if spike_in > 0 && self.rng.random_range(0..spike_in) == 0 {
             latency += spike.mul_f64(self.rng.random::<f64>());
+        }
+        if from.zone() != to.zone() {
+            latency += zones[3 - from.zone() - to.zone()];
         }
         let slow = |host| self.slow.get(&host).copied().unwrap_or_default();
         latency + slow(from) + slow(to)

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use journal_client::{Admin, Cluster, NewJournal, RemoteJournal, Settings, TrimPolicy};
 use journal_server::raft::Role;
-use proto::{JournalName, NodeId, Position};
+use proto::{JournalId, JournalName, NodeId, Position};
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
 use tokio::time::{Duration, Instant, sleep};
@@ -144,6 +144,25 @@ impl World {
         best.map(|(_, members)| members).unwrap_or_default()
     }
 
+    /// Checks the answer to a tail check, which begins when `answer` is first polled. The answer must be at least every
+    /// node's tail at that moment, and must name only committed positions.
+    pub async fn check_tail(&self, group: u64, answer: impl Future<Output = Option<u64>>) -> Option<u64> {
+        let running = || self.nodes.iter().filter_map(|node| node.server()?.groups()?.get(group).ok());
+        // These are kept, because a node that ends meanwhile may have committed more.
+        let groups: Vec<_> = running().collect();
+        let before = groups.iter().map(|group| group.progress().tail).max()?;
+        let answer = answer.await?;
+        let after = groups.into_iter().chain(running()).map(|group| group.progress().tail).max()?;
+        if answer < before {
+            self.invariants.violated(format!("the tail {answer} of group {group} is stale: a node had {before}"));
+        }
+        if answer > after {
+            self.invariants
+                .violated(format!("the tail {answer} of group {group} is not committed: nodes have {after}"));
+        }
+        Some(answer)
+    }
+
     /// Checks every group of every node periodically.
     async fn watch(self: Arc<Self>) {
         let mut seen = BTreeMap::new();
@@ -156,6 +175,13 @@ impl World {
                 let Some(groups) = node.server().and_then(|server| server.groups()) else { continue };
                 for group in groups.all() {
                     self.invariants.check_group(&node.name, &group);
+                    if round % 7 == u64::from(node.host.0) % 7 && group.id() != JournalId::SYSTEM.0 {
+                        let (world, group) = (self.clone(), group.clone());
+                        tokio::spawn(async move {
+                            let answer = async { Some(group.check_tail_anywhere().await.ok()?.tail) };
+                            world.check_tail(group.id(), answer).await
+                        });
+                    }
                     let (id, log) = (groups.shared().node(), group.replica().log());
                     // Once after each start of the node, check that it has not forgotten a vote that was durable
                     // before. The log now holds the vote that recovery found, or a newer vote.

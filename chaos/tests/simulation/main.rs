@@ -9,6 +9,7 @@ mod adapters;
 mod disasters;
 mod fatal;
 mod healing;
+mod zones;
 
 use std::process::{Command, Output, Stdio};
 
