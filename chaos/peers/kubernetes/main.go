@@ -40,6 +40,7 @@ var commands = map[string]command{
 	"ready":     {"wait until every server is ready", ready},
 	"smoke":     {"check each way in which a cluster uses its storage, once", smoke},
 	"lists":     {"measure consistent lists right after writes", lists},
+	"latency":   {"measure an update, a get, and the job controller", latency},
 	"load":      {"write through all servers at once, and check that no acknowledged write is lost", load},
 	"caches":    {"wait until every server has compared its watch caches with the storage", caches},
 	"follow":    {"keep a copy of all config maps, and compare it at the end", follow},

@@ -15,6 +15,7 @@ mod scene;
 mod snapshot;
 mod tiers;
 mod tool;
+mod zones;
 
 pub use scene::closed_loop;
 pub use tool::tool_puts;
@@ -55,6 +56,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) {
         let result = memory::measure(plan, table).await;
         table.record_part("memory", result);
     }
+    zones::measure(plan, table).await;
     if plan.wants(&flood::NAMES) {
         let result = flood::measure(plan, table).await;
         table.record_part("floods", result);

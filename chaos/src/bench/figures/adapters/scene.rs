@@ -52,9 +52,15 @@ pub enum Scene {
 
 impl Scene {
     pub async fn adapters(plan: &Plan, count: usize) -> anyhow::Result<Scene> {
+        Scene::adapters_in(plan, count, None).await
+    }
+
+    /// `zones` is the round trip between zones, each of which has one node and one adapter.
+    pub async fn adapters_in(plan: &Plan, count: usize, zones: Option<Duration>) -> anyhow::Result<Scene> {
         let disk = plan.fresh("adapters")?;
         let memory = tempdir_in_memory().context("not enough memory for the adapters' stores")?;
-        let cluster = Cluster::start(Options { dir: Some(disk.path().to_owned()), ..Options::default() }).await?;
+        let cluster =
+            Cluster::start(Options { dir: Some(disk.path().to_owned()), zones, ..Options::default() }).await?;
         cluster.create_adapters_journal().await?;
         let mut adapters = Vec::new();
         for number in 0..count {
@@ -69,6 +75,7 @@ impl Scene {
                 flags: vec![QUOTA.into()],
             })?;
             adapter.start()?;
+            cluster.admit(number, &adapter);
             adapter.wait_ready(TIMEOUT).await?;
             adapters.push(adapter);
         }
@@ -76,8 +83,12 @@ impl Scene {
     }
 
     pub async fn etcd(plan: &Plan, program: &Path) -> anyhow::Result<Scene> {
+        Scene::etcd_in(plan, program, None).await
+    }
+
+    pub async fn etcd_in(plan: &Plan, program: &Path, zones: Option<Duration>) -> anyhow::Result<Scene> {
         let disk = plan.fresh("etcd")?;
-        let members = Etcd::start(program, disk.path()).await?;
+        let members = Etcd::start_in(program, disk.path(), zones).await?;
         Ok(Scene::Etcd { members, disk })
     }
 
@@ -85,6 +96,17 @@ impl Scene {
         match self {
             Scene::Adapters { adapters, .. } => adapters.iter().map(|one| one.endpoint().to_string()).collect(),
             Scene::Etcd { members, .. } => members.endpoints().split(',').map(str::to_owned).collect(),
+        }
+    }
+
+    /// The endpoint in the leader's zone.
+    pub async fn leaders_endpoint(&self) -> anyhow::Result<String> {
+        match self {
+            Scene::Adapters { cluster, .. } => {
+                let leader = cluster.leader_of(self.journal().await?.id()).await?;
+                self.endpoints().into_iter().nth(leader).context("the leader's zone has no adapter")
+            }
+            Scene::Etcd { members, .. } => members.leader().await,
         }
     }
 
@@ -126,7 +148,8 @@ impl Scene {
 
     /// Runs a load on a separate thread, because the calling task records commit times meanwhile.
     pub async fn load(&self, name: &str, plan: load::LoadPlan) -> anyhow::Result<Outcome> {
-        let plan = load::LoadPlan { endpoints: self.endpoints(), server_pids: self.pids().await?, ..plan };
+        let endpoints = if plan.endpoints.is_empty() { self.endpoints() } else { plan.endpoints };
+        let plan = load::LoadPlan { endpoints, server_pids: self.pids().await?, ..plan };
         let commits = plan.commits.clone();
         let loading = tokio::task::spawn_blocking(move || load::run(&plan));
         let outcome = tokio::select! {
