@@ -157,7 +157,7 @@ async fn lost_batch(cluster: &mut TestCluster) -> anyhow::Result<()> {
 }
 
 async fn earlier_term(cluster: &TestCluster) -> anyhow::Result<()> {
-    const ENTRIES: u64 = 100;
+    const ENTRIES: u64 = 200;
     let [l, a, b] = roles(cluster)?;
     // These entries fill several requests, so that a follower can get some of them without the next term's first entry.
     cut_off(cluster, l, true);
@@ -167,7 +167,7 @@ async fn earlier_term(cluster: &TestCluster) -> anyhow::Result<()> {
     // G writes its first entry at `at`, but only locally.
     cut_off(cluster, g, true);
     cut(cluster, l, f, false);
-    soon("the follower has some of the old entries", || holds(cluster, f, at + ENTRIES / 3)).await?;
+    soon("the follower has some of the old entries", || holds(cluster, f, at + ENTRIES * 2 / 3)).await?;
     cut_off(cluster, l, true);
     sleep(ms(100)).await;
     ensure!(!holds(cluster, f, at + ENTRIES), "the follower has an entry of the new term");

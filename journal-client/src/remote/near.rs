@@ -215,7 +215,11 @@ async fn find(leader: &Leader, history: &mut BTreeMap<String, VecDeque<Duration>
     }
     // A node that refuses tail checks gets no notices either, so its entries arrive no earlier than the leader's. That
     // is so for a learner, and among five voters.
-    check_tail(leader, &address).await.ok()?;
+    if check_tail(leader, &address).await.is_err() {
+        // A voter refuses, too, if it has only just started.
+        sleep(4 * SETTLE).await;
+        check_tail(leader, &address).await.ok()?;
+    }
     Some(NearNode { address, round_trip })
 }
 

@@ -278,7 +278,10 @@ impl Replica {
         }
         if self.progress.get().tail < announced_tail && !Flaw::AnnouncedIgnored.is_planted() {
             let settled = self.notices.settled(status.term, announced_tail, &self.progress);
-            tokio::time::timeout(self.election_timeout, settled).await.map_err(|_| refusal::no_quorum())?;
+            // Give up before the client does, so that it learns the reason.
+            let why = "no follower has synced the newest entries, and one that is silent may have delivered them";
+            let settled = tokio::time::timeout(self.election_timeout * 3 / 4, settled).await;
+            settled.map_err(|_| Refusal::new(Reason::NoQuorum, why))?;
         }
         // Read the tail only after the confirmation. More entries may have been committed meanwhile, and a follower may
         // already have reported that higher tail to a client, who must never see the tail go back.

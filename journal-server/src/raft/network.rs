@@ -290,7 +290,8 @@ impl Link {
         let Some(first) = input.next().await else { return Ok(stream::empty().boxed()) };
         self.refuse_fenced()?;
         let window = Arc::new(Window { free: Semaphore::new(0), in_flight: AtomicUsize::new(0) });
-        let announcer = Announcer::new(self.notices.clone(), self.target, types::segment_vote(&first.vote).term);
+        let (term, prev) = (types::segment_vote(&first.vote).term, first.prev_log_id.as_ref().map(types::segment_id));
+        let announcer = Announcer::new(self.notices.clone(), self.target, term, prev);
         let requests = Feed::new(first, input, window.clone(), announcer.clone()).with_notices(self.group);
         // End `requests` explicitly when this replication stream is abandoned, because the connection keeps polling
         // `requests` even if no task awaits the replies. Otherwise `requests` would live for ever, and consume requests
@@ -311,9 +312,7 @@ impl Link {
             Ok(opened) => opened.map_err(|status: tonic::Status| broken(&status))?,
             Err(_) => return Err(unreachable("the replication stream cannot be opened in time")),
         };
-        let has_readers = first_reply.as_ref().is_some_and(|reply| reply.has_readers);
         self.check_opening(first_reply)?;
-        announcer.on_reply(None, has_readers);
         window.free.add_permits(PIPELINE);
         let state = (self, replies, window, announcer, Some(given_up));
         let results = stream::unfold(state, |(link, mut replies, window, announcer, given_up)| async move {
@@ -557,7 +556,7 @@ mod tests {
         use futures::FutureExt;
         let window = Arc::new(Window { free: Semaphore::new(PIPELINE), in_flight: AtomicUsize::new(0) });
         let input = stream::iter((2..).map(request));
-        let mut feed = Feed::new(request(1), input, window.clone(), Announcer::new(Arc::default(), 2, 1));
+        let mut feed = Feed::new(request(1), input, window.clone(), Announcer::new(Arc::default(), 2, 1, None));
         let mut taken = || feed.next().now_or_never().flatten().map(|request| request.entries[0].log_id.index());
         let sent: Vec<u64> = std::iter::from_fn(&mut taken).collect();
         assert_eq!(sent, (1..=PIPELINE as u64).collect::<Vec<_>>());
@@ -577,7 +576,7 @@ mod tests {
             let commit = AppendEntriesRequest { prev_log_id: id, entries: Vec::new(), leader_commit: id, ..request(1) };
             let first = AppendEntriesRequest { entries: vec![entry], ..request(1) };
             let window = Arc::new(Window { free: Semaphore::new(PIPELINE), in_flight: AtomicUsize::new(0) });
-            let announcer = Announcer::new(Arc::default(), 2, 1);
+            let announcer = Announcer::new(Arc::default(), 2, 1, None);
             announcer.on_reply(None, has_readers);
             let mut feed = Feed::new(first, stream::iter([commit]).chain(stream::pending()), window, announcer);
             let began = tokio::time::Instant::now();

@@ -122,6 +122,8 @@ pub(super) struct Announcer {
     stream: u64,
     follower: u64,
     term: u64,
+    /// The entry before the first that this stream carries.
+    begins_after: Option<LogId>,
     /// The last entry of the requests that were sent.
     sent: watch::Sender<Option<LogId>>,
     /// As the follower's last reply says. Notices cost a message each, so only a follower with readers gets them.
@@ -136,7 +138,7 @@ struct Replies {
 }
 
 impl Announcer {
-    pub fn new(notices: Arc<Notices>, follower: u64, term: u64) -> Arc<Announcer> {
+    pub fn new(notices: Arc<Notices>, follower: u64, term: u64, begins_after: Option<LogId>) -> Arc<Announcer> {
         let mut stream = 0;
         notices.announced.send_if_modified(|announced| {
             stream = announced.open.last_key_value().map_or(0, |(last, _)| last + 1);
@@ -144,7 +146,7 @@ impl Announcer {
             false
         });
         let (sent, has_readers, replies) = Default::default();
-        Arc::new(Announcer { notices, stream, follower, term, sent, has_readers, replies })
+        Arc::new(Announcer { notices, stream, follower, term, begins_after, sent, has_readers, replies })
     }
 
     pub fn on_sent(&self, last: Option<LogId>) {
@@ -196,9 +198,16 @@ impl Announcer {
         }
     }
 
+    /// Whether the follower has synced an entry of this stream, and refused none. A full follower gets one new stream
+    /// after the other. If each carried a notice, one would sooner or later break before the refusal arrives. Its
+    /// notice could never be withdrawn, and reads would wait until there is space.
+    fn takes_entries(&self, replies: &Replies) -> bool {
+        !replies.is_full && replies.matched > self.begins_after
+    }
+
     fn announce(&self, notice: LogId) -> bool {
         let replies = self.replies.lock();
-        let is_due = !replies.is_full
+        let is_due = self.takes_entries(&replies)
             && Some(notice) > self.last_announced()
             && is_of_term(notice, self.term)
             && self.notices.commits_with(self.follower, self.term);
@@ -286,7 +295,7 @@ mod tests {
 
     /// A stream of term 3 that has announced `position`.
     fn announced(notices: &Arc<Notices>, position: u64) -> Arc<Announcer> {
-        let announcer = Announcer::new(notices.clone(), 2, 3);
+        let announcer = Announcer::new(notices.clone(), 2, 3, Some(LogId::new(3, 4)));
         notices.announced.send_modify(|it| it.open.extend([(announcer.stream, Some(LogId::new(3, position)))]));
         announcer
     }
@@ -304,6 +313,16 @@ mod tests {
         assert!((&mut check).now_or_never().is_none(), "the broken stream may have delivered position 7");
         progress.committed(LogId::new(3, 7));
         assert!(check.now_or_never().is_some());
+    }
+
+    #[test]
+    fn a_stream_carries_no_notice_before_the_follower_has_taken_an_entry() {
+        let announcer = announced(&Arc::default(), 4);
+        let takes_entries_after = |matched| {
+            announcer.on_reply(Some(LogId::new(3, matched)), true);
+            announcer.takes_entries(&announcer.replies.lock())
+        };
+        assert_eq!([4, 5].map(takes_entries_after), [false, true]);
     }
 
     #[test]

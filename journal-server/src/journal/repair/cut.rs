@@ -3,7 +3,8 @@
 //!
 //! Let E be the first entry of the hole. This node may have acknowledged E. If a leader counted that acknowledgement, E
 //! may be committed, and cutting E could lose it. So E is cut only if it is certain that no leader has counted, or can
-//! ever count, this node's copy.
+//! ever count, this node's copy. A follower that delivers E after a notice counts as its leader would, and in the same
+//! term, so "leader" below includes it.
 //!
 //! # The rule
 //!
