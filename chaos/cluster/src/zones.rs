@@ -35,7 +35,7 @@ impl Border {
                 let residents = residents.lock().clone();
                 // A failure closes the connection, and the client tries again.
                 thread::spawn(move || {
-                    let is_resident = is_from(&residents, client.peer_addr()?);
+                    let is_resident = is_from(&residents, client.peer_addr()?, address);
                     forward(client, server, if is_resident { Duration::ZERO } else { round_trip / 2 })
                 });
             }
@@ -57,21 +57,22 @@ impl Drop for Border {
     }
 }
 
-/// Whether one of these processes, or a child of one, owns the socket with this local address.
-fn is_from(pids: &[u32], socket: SocketAddr) -> bool {
-    if pids.is_empty() {
-        return false;
-    }
-    let (table, port) =
-        (std::fs::read_to_string("/proc/net/tcp").unwrap_or_default(), format!(":{:04X}", socket.port()));
-    let rows = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
-    let rows = rows.filter(|row| row.len() > 9 && row[1].ends_with(&port));
-    let names: Vec<_> = rows.map(|row| format!("socket:[{}]", row[9])).collect();
+/// Whether one of these processes, or a child of one, has opened the connection.
+fn is_from(pids: &[u32], from: SocketAddr, to: SocketAddr) -> bool {
+    // The kernel's table skips rows if it changes while it is read.
+    let Some(name) = (0..10).filter(|_| !pids.is_empty()).find_map(|_| socket_name(from, to)) else { return false };
     let processes = pids.iter().flat_map(|pid| procfs::children(*pid).into_iter().chain([*pid]));
-    let files = processes.filter_map(|pid| std::fs::read_dir(format!("/proc/{pid}/fd")).ok()).flatten().flatten();
-    files
-        .filter_map(|file| file.path().read_link().ok())
-        .any(|file| names.iter().any(|name| file.as_os_str() == &**name))
+    let mut files = processes.filter_map(|pid| std::fs::read_dir(format!("/proc/{pid}/fd")).ok()).flatten().flatten();
+    files.any(|file| file.path().read_link().is_ok_and(|target| target.as_os_str() == &*name))
+}
+
+/// The name under which a process lists its end of a connection among its files.
+fn socket_name(from: SocketAddr, to: SocketAddr) -> Option<String> {
+    let [from, to] = [from, to].map(|address| format!(":{:04X}", address.port()));
+    let table = std::fs::read_to_string("/proc/net/tcp").ok()?;
+    let mut rows = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
+    let row = rows.find(|row| row.len() > 9 && row[1].ends_with(&from) && row[2].ends_with(&to))?;
+    Some(format!("socket:[{}]", row[9]))
 }
 
 fn forward(client: TcpStream, server: SocketAddr, delay: Duration) -> io::Result<()> {
@@ -119,7 +120,7 @@ mod tests {
         accepted.write_all(b"!").unwrap();
         client.read_exact(&mut [0]).unwrap();
         assert!(began.elapsed() >= round_trip);
-        assert!(is_from(&[std::process::id()], client.local_addr().unwrap()));
-        assert!(!is_from(&[u32::MAX], client.local_addr().unwrap()));
+        assert!(is_from(&[std::process::id()], client.local_addr().unwrap(), client.peer_addr().unwrap()));
+        assert!(!is_from(&[u32::MAX], client.local_addr().unwrap(), client.peer_addr().unwrap()));
     }
 }

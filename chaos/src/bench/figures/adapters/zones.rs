@@ -94,7 +94,9 @@ async fn alone(plan: &Plan, scene: &Scene) -> anyhow::Result<Vec<f64>> {
         for (profile, worst) in [Profile::Put, Profile::Get].into_iter().zip(&mut worst) {
             let load = closed_loop(profile, 1, 16, 256, plan.adapter_duration_s);
             let outcome = scene.load("one client", LoadPlan { endpoints: vec![endpoint.clone()], ..load }).await?;
-            *worst = f64::max(*worst, outcome.all.p50_us as f64 / FAR.as_micros() as f64);
+            let round_trips = outcome.all.p50_us as f64 / FAR.as_micros() as f64;
+            eprintln!("    {endpoint}, {profile:?}: {round_trips:.2}");
+            *worst = f64::max(*worst, round_trips);
         }
     }
     Ok(worst)
