@@ -212,9 +212,7 @@ impl ReadConfirmation {
 
     async fn poll_tail(&self, journal: Arc<dyn Journal>, metrics: &Metrics) -> Shorter {
         loop {
-            if !self.shared.state.lock().is_awaited() {
-                let _ = timeout(IDLE_EVERY, self.shared.wake.notified()).await;
-            }
+            let _ = timeout(IDLE_EVERY, self.awaited()).await;
             let applied = {
                 let state = &mut *self.shared.state.lock();
                 state.requested.append(&mut state.waiting);
@@ -243,6 +241,14 @@ impl ReadConfirmation {
                     sleep(RETRY).await;
                 }
             }
+        }
+    }
+
+    /// Returns once a read waits. A wake-up alone does not show that, because it may be left over from a read that is
+    /// answered. A request for nobody would make the next read wait for two requests, and leave another such wake-up.
+    async fn awaited(&self) {
+        while !self.shared.state.lock().is_awaited() {
+            self.shared.wake.notified().await;
         }
     }
 
@@ -316,6 +322,22 @@ mod tests {
             reads.on_tail(answer(3000), Vec::new());
         }
         assert_eq!(behind(&reads), Duration::from_secs(12));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_read_that_arrives_during_a_request_causes_only_one_more() {
+        let journal = Arc::new(MemoryJournal::new("reading"));
+        let (proposer, _proposals) = Proposals::for_tests(journal.clone());
+        let answer = journal.check_tail().await.unwrap();
+        let (reads, metrics) =
+            (ReadConfirmation::new(proposer, answer.tail, answer, TIMEOUT), Arc::new(Metrics::default()));
+        let mut read = std::pin::pin!(reads.confirm());
+        // Nothing waits for the read's wake-up, as during a request.
+        assert!(futures::poll!(&mut read).is_pending());
+        tokio::spawn(reads.clone().run(journal, metrics.clone(), CancellationToken::new()));
+        assert_eq!(read.await, Ok(()));
+        sleep(IDLE_EVERY / 2).await;
+        assert_eq!(metrics.tail_requests.get(), 1);
     }
 
     #[tokio::test]
