@@ -134,6 +134,11 @@ impl SimNode {
         self.state.lock().running.clone()
     }
 
+    /// Whether a clean stop is in progress. The server then still works, but [`SimNode::server`] does not return it.
+    pub fn is_stopping(&self) -> bool {
+        self.state.lock().ending
+    }
+
     pub fn config(&self) -> Config {
         self.config.lock().clone()
     }

@@ -151,12 +151,14 @@ impl World {
         // These are kept, because a node that ends meanwhile may have committed more.
         let groups: Vec<_> = running().collect();
         let before = groups.iter().map(|group| group.progress().tail).max()?;
+        // A leader that is stopping may have committed more than the other nodes know.
+        let are_all_seen = !self.nodes.iter().any(|node| node.is_stopping());
         let answer = answer.await?;
         let after = groups.into_iter().chain(running()).map(|group| group.progress().tail).max()?;
         if answer < before {
             self.invariants.violated(format!("the tail {answer} of group {group} is stale: a node had {before}"));
         }
-        if answer > after {
+        if answer > after && are_all_seen {
             self.invariants
                 .violated(format!("the tail {answer} of group {group} is not committed: nodes have {after}"));
         }

@@ -59,7 +59,7 @@ fn bugs_in_early_delivery_are_found() {
         ("announced-ignored", "late-reply", "is stale"),
         ("unsynced-announced", "unsynced", "was committed there"),
         ("quorum-read", "lost-batch", "is stale"),
-        ("earlier-term", "earlier-term", "was committed there"),
+        ("earlier-term", "earlier-term", "an earlier read returned"),
         ("announced-answered", "only-announced", "is not committed"),
     ]) {
         assert_found(bug, &["--scenario", scenario], 4, &[expected]);
