@@ -8,6 +8,7 @@ mod acknowledged;
 mod confirm;
 #[cfg(test)]
 pub(crate) mod fake_peer;
+mod feed;
 pub(crate) mod fenced;
 mod flaw;
 mod follower_tail;
