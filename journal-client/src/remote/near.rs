@@ -150,8 +150,11 @@ fn runs_of(leader: Arc<Leader>, address: String, from: Position, pause: Duration
         let replies = leader.attempt(leader.nodes.reading(&address).ok()?.tail(request)).await.ok()?;
         leader.metrics.tails.increment(1);
         Some(replies.scan(RunReader::new(from), move |reader, reply| {
+            let report = |broken: &TailError| {
+                tracing::error!(node = %address, "invalid tail response, trying another node: {broken}");
+            };
             let run = match reply.map(|reply| reply.kind) {
-                Ok(Some(Kind::Run(run))) => reader.take(run).ok(),
+                Ok(Some(Kind::Run(run))) => reader.take(run).inspect_err(report).ok(),
                 _ => None,
             };
             std::future::ready(run.inspect(|run| {
