@@ -245,7 +245,8 @@ impl ReadConfirmation {
     }
 
     /// Returns once a read waits. A wake-up alone does not show that, because it may be left over from a read that is
-    /// answered. A request for nobody would make the next read wait for two requests, and leave another such wake-up.
+    /// answered. If this adapter then asked for the tail, the next read would wait for two requests, and leave
+    /// another such wake-up.
     async fn awaited(&self) {
         while !self.shared.state.lock().is_awaited() {
             self.shared.wake.notified().await;
