@@ -64,6 +64,14 @@ impl Figure {
         let value = self.value.map_or("-".into(), number);
         format!("figure {} {value} target {} {} {}", self.name, self.comparison, number(self.target), self.verdict())
     }
+
+    fn row(&self, what: &str) -> String {
+        let Figure { name, unit, comparison, note, .. } = self;
+        let with_unit = |value| format!("{} {unit}", number(value)).trim_end().to_owned();
+        let value = self.value.map_or("skipped".into(), with_unit);
+        let missed = if self.value.is_none() || self.passes() { "" } else { " **fails**" };
+        format!("| `{name}` | {what} | {value}{missed} | {comparison} {} | {note} |\n", with_unit(self.target))
+    }
 }
 
 /// All figures of a run, and its additional results.
@@ -93,25 +101,22 @@ impl Table {
 
     pub fn markdown(&self, machine: &str, commit: &str, lengths: &str) -> String {
         let mut text = format!("Commit {commit}; {machine}; {lengths}.\n\n");
-        text.push_str("| Figure | | Value | Target | | Single values |\n|---|---|---|---|---|---|\n");
-        for figure in &self.figures {
-            let value = figure.value.map_or("-".into(), |value| format!("{} {}", number(value), figure.unit));
-            text.push_str(&format!(
-                "| `{}` | {} | {} | {} {} {} | {} | {} |\n",
-                figure.name,
-                figure.what,
-                value.trim_end(),
-                figure.comparison,
-                number(figure.target),
-                figure.unit,
-                figure.verdict(),
-                figure.note
-            ));
+        text.push_str("| Figure | | Value | Target | Single values |\n|---|---|---|---|---|\n");
+        // A figure of three adapters stands below the same figure of one adapter, which describes both.
+        for figure in self.figures.iter().filter(|figure| self.twin(figure, THREE, ONE).is_none()) {
+            text.push_str(&figure.row(&figure.what));
+            text.extend(self.twin(figure, ONE, THREE).map(|twin| twin.row("3 adapters")));
         }
         if !self.missing.is_empty() {
             text.push_str(&format!("\nNot measured: {}.\n", self.missing.join("; ")));
         }
         text
+    }
+
+    /// The figure whose name is that of `figure` with the prefix `to` in the place of `from`.
+    fn twin(&self, figure: &Figure, from: &str, to: &str) -> Option<&Figure> {
+        let rest = figure.name.strip_prefix(from)?;
+        self.figures.iter().find(|other| other.name.strip_prefix(to) == Some(rest))
     }
 
     /// The output of every run, as plain text.
@@ -125,6 +130,8 @@ impl Table {
     }
 }
 
+const ONE: &str = "adapter1_";
+const THREE: &str = "adapter3_";
 const BEGIN: &str = "<!-- figures: begin -->";
 const END: &str = "<!-- figures: end -->";
 
@@ -166,6 +173,19 @@ mod tests {
         assert_eq!(figure(Some(3.0)).line(), "figure failover_gap 3 target < 3 fail");
         assert_eq!(figure(None).line(), "figure failover_gap - target < 3 skipped");
         assert!(!figure(Some(f64::NAN)).passes());
+    }
+
+    #[test]
+    fn a_row_of_three_adapters_follows_that_of_one_and_no_row_is_lost() {
+        let rows = [("adapter1_a", Some(1.0)), ("adapter3_b", None), ("adapter3_a", Some(4.0))];
+        let figures = rows.map(|(name, value)| Figure { name: name.into(), ..figure(value) }).into();
+        let text = Table { figures, ..Table::default() }.markdown("", "", "");
+        let expected = [
+            "| `adapter1_a` | longest gap | 1 s | < 3 s |  |",
+            "| `adapter3_a` | 3 adapters | 4 s **fails** | < 3 s |  |",
+            "| `adapter3_b` | longest gap | skipped | < 3 s |  |",
+        ];
+        assert_eq!(text.lines().skip(4).collect::<Vec<_>>(), expected);
     }
 
     #[test]
