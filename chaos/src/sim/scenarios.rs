@@ -88,7 +88,7 @@ const fn ms(ms: u64) -> Duration {
 }
 
 impl Scenario {
-    pub const ALL: [(&'static str, Scenario); 56] = [
+    pub const ALL: [(&'static str, Scenario); 57] = [
         ("commit-hint", Scenario::CommitHint),
         ("wiped-voter", Scenario::WipedVoter),
         ("page-cache", Scenario::PageCache),
@@ -141,6 +141,7 @@ impl Scenario {
         ("earlier-term", Scenario::Zones(zones::Story::EarlierTerm)),
         ("new-node", Scenario::Zones(zones::Story::NewNode)),
         ("five-voters", Scenario::Zones(zones::Story::FiveVoters)),
+        ("leader-leaves", Scenario::Zones(zones::Story::LeaderLeaves)),
         ("full-follower", Scenario::Zones(zones::Story::FullFollower)),
         ("snapshot-over-delivered", Scenario::Zones(zones::Story::Snapshot)),
         ("round-trips", Scenario::Zones(zones::Story::RoundTrips)),

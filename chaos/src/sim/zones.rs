@@ -40,6 +40,8 @@ pub enum Story {
     NewNode,
     /// L reaches only one of four followers.
     FiveVoters,
+    /// L has removed itself from the voters, or from those of one of two configurations, and reaches only F.
+    LeaderLeaves,
     /// G is down, and F has no space for an entry that L has announced.
     FullFollower,
     /// A snapshot makes F truncate an entry that it has delivered.
@@ -84,6 +86,7 @@ impl Story {
             Story::EarlierTerm => earlier_term(cluster).await,
             Story::NewNode => new_node(cluster, rng).await,
             Story::FiveVoters => alone_with(cluster, roles(cluster)?[1]).await,
+            Story::LeaderLeaves => leader_leaves(cluster, rng).await,
             Story::FullFollower => full_follower(cluster, rng).await,
             Story::Snapshot => snapshot(cluster).await,
             Story::RoundTrips => round_trips(cluster).await,
@@ -189,6 +192,21 @@ async fn new_node(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Result
         soon("the configuration is joint", || leader.status().configs.len() == 2).await?;
     }
     alone_with(cluster, new).await
+}
+
+/// A leader takes this step itself only if no successor is healthy. The story takes it for the leader.
+async fn leader_leaves(cluster: &TestCluster, rng: &mut StdRng) -> anyhow::Result<()> {
+    let [l, f, g] = roles(cluster)?;
+    let leader = running(cluster, l)?;
+    let voters = BTreeSet::from([running(cluster, f)?.replica().node(), running(cluster, g)?.replica().node()]);
+    let mut configs = if rng.random_bool(0.5) { leader.status().configs } else { Vec::new() };
+    configs.push(voters.clone());
+    tokio::select! {
+        biased;
+        reached = soon("the leader is no voter", || leader.status().configs == configs) => reached?,
+        ended = leader.replica().set_voters(voters) => anyhow::bail!("the change has ended too early: {ended:?}"),
+    }
+    alone_with(cluster, f).await
 }
 
 /// Leaves the leader only this follower, which is no majority with it.

@@ -31,6 +31,7 @@ fn an_entry_of_an_earlier_term_is_not_delivered() {
 fn a_follower_that_is_no_majority_with_its_leader_delivers_nothing_early() {
     run_scenario("new-node", 6);
     run_scenario("five-voters", 2);
+    run_scenario("leader-leaves", 4);
 }
 
 #[test]
