@@ -44,7 +44,7 @@ pub enum Story {
     LeaderLeaves,
     /// G is down, and F has no space for an entry that L has announced.
     FullFollower,
-    /// A snapshot makes F truncate an entry that it has delivered.
+    /// A snapshot replaces an entry that F has delivered, but that its Raft has not committed.
     Snapshot,
     /// A client in each zone counts round trips. Then F's disk becomes slow.
     RoundTrips,
@@ -263,6 +263,11 @@ async fn snapshot(cluster: &TestCluster) -> anyhow::Result<()> {
     eventually("the other two commit", || tail(cluster, g).is_ok_and(|tail| tail > at + 1)).await?;
     timeout(RECOVERY, cluster.journals[0].trim(Position(at + 2))).await??;
     sleep(ms(500)).await;
+    // A leader keeps the entries that it is sending to F. Its follower has purged them, and must send a snapshot.
+    let (leader, purged) = if leads(cluster, l) { (l, g) } else { (g, l) };
+    let moved = running(cluster, leader)?.transfer(Some(running(cluster, purged)?.replica().node()), |_| true).await;
+    ensure!(running(cluster, purged)?.replica().log().purged().is_some(), "nothing is purged");
+    ensure!(moved.is_ok(), "the leadership has not moved: {moved:?}");
     cluster.world.node(f).set_speed(disk(ms(50)));
     cut_off(cluster, f, false);
     let (follower, deadline) = (running(cluster, f)?, Instant::now() + RECOVERY);
