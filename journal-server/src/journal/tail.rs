@@ -126,3 +126,19 @@ impl TailCursor {
         Ok(Run { from, to, entries, watermark: closed_at.unwrap_or(progress.end()), term: progress.tail_term })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::journal::test_group;
+
+    /// The test truncates in openraft's place, because the snapshot would follow within the same instant.
+    #[tokio::test]
+    async fn a_delivered_entry_that_is_truncated_before_a_snapshot_is_no_data_loss() {
+        let (_shared, group) = test_group::open().await;
+        test_group::append(&group, "delivered".into()).await;
+        let (log, tail) = (group.replica().log(), group.progress().tail);
+        log.truncate_after(log.log_id_at(tail - 2));
+        assert_eq!(group.tail(tail - 1).next().await, Err(TailEnd::Behind { holds_from: tail }));
+    }
+}
