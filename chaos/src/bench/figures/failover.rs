@@ -7,7 +7,7 @@ use std::time::Duration;
 use journal_client::RemoteJournal;
 use tokio::time::{Instant, sleep};
 
-use super::{Comparison, Figure, Plan, Table, list, print_step, worst};
+use super::{Comparison, Figure, Plan, Table, print_step, range, worst};
 use crate::check::history::{History, Outcome};
 use crate::check::traffic::{OpenLoop, read_all};
 use local_cluster::{Cluster, Options};
@@ -37,7 +37,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         comparison: Comparison::Below,
         target: 3.0,
         value: Some(worst(&gaps)),
-        note: list(&gaps, 2),
+        note: range(&gaps, 2),
     });
 
     print_step(format!("{} planned transfers at {RATE} appends per second", plan.kills));
@@ -55,7 +55,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         comparison: Comparison::Below,
         target: 100.0,
         value: Some(worst(&gaps)),
-        note: list(&gaps, 0),
+        note: range(&gaps, 0),
     });
     table.push(Figure {
         name: NAMES[2].into(),

@@ -22,7 +22,7 @@ use std::path::Path;
 use anyhow::Context;
 
 use plan::print_step;
-use samples::{list, median, worst};
+use samples::{list, median, range, worst};
 
 pub use plan::Plan;
 pub use table::{Comparison, Figure, Table};

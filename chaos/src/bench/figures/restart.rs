@@ -8,7 +8,7 @@ use anyhow::Context;
 use journal_client::{Entry, Journal, RemoteJournal, Settings};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Comparison, Figure, Plan, Table, list, print_step, worst};
+use super::{Comparison, Figure, Plan, Table, print_step, range, worst};
 use local_cluster::{Cluster, Options};
 
 pub const NAMES: [&str; 2] = ["restart_one", "restart_all"];
@@ -46,7 +46,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         comparison: Comparison::Below,
         target: 2.0,
         value: Some(worst(&one)),
-        note: list(&one, 2),
+        note: range(&one, 2),
     });
 
     print_step("restarting all three nodes, without page cache");
@@ -73,7 +73,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         comparison: Comparison::Below,
         target: 4.0,
         value: Some(worst(&all)),
-        note: list(&all, 2),
+        note: range(&all, 2),
     });
     Ok(())
 }

@@ -18,6 +18,14 @@ pub(super) fn list(values: &[f64], digits: usize) -> String {
     texts.join(", ")
 }
 
+/// The lowest and the highest value.
+pub(super) fn range(values: &[f64], digits: usize) -> String {
+    let ends = [f64::min, f64::max].into_iter().filter_map(|end| values.iter().copied().reduce(end));
+    let mut texts: Vec<_> = ends.map(|value| format!("{value:.digits$}")).collect();
+    texts.dedup();
+    texts.join("–")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -27,5 +35,12 @@ mod tests {
         assert_eq!(median(vec![3.0, 1.0, 2.0]), 2.0);
         assert_eq!(median(vec![4.0, 1.0]), 2.5);
         assert_eq!(worst(&[1.0, 7.0, 2.0]), 7.0);
+    }
+
+    #[test]
+    fn a_range_names_each_of_its_ends_once() {
+        assert_eq!(range(&[2.0, 7.0, 1.0], 1), "1.0–7.0");
+        assert_eq!(range(&[2.01, 2.02], 1), "2.0");
+        assert_eq!(range(&[], 1), "");
     }
 }

@@ -10,7 +10,7 @@ use serde_json::Value;
 use tokio::process::Command;
 
 use super::adapters::closed_loop;
-use super::{Comparison, Figure, Plan, Table, list, median, print_step};
+use super::{Comparison, Figure, Plan, Table, median, print_step, range};
 use crate::bench::journal::{self, Bench, ping};
 use crate::bench::load::{self, Profile};
 use local_cluster::etcd::{self, Etcd};
@@ -52,7 +52,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let all = |of: &dyn Fn(&Pair) -> Option<f64>| -> Vec<f64> { pairs.iter().filter_map(of).collect() };
     let mut push = |name, what, comparison, target, unit, values: Vec<f64>| {
         let value = (!values.is_empty()).then(|| median(values.clone()));
-        let note = if values.is_empty() { "etcd could not be built here".into() } else { list(&values, 2) };
+        let note = if values.is_empty() { "etcd could not be built here".into() } else { range(&values, 2) };
         table.push(Figure {
             name: Cow::Borrowed(name),
             what: Cow::Borrowed(what),

@@ -10,7 +10,7 @@ use futures::FutureExt;
 use journal_client::{Description, Journal, Registered, RemoteJournal};
 use tokio::time::{Instant, sleep};
 
-use super::super::{Comparison, Figure, Plan, Table, list, median, print_step};
+use super::super::{Comparison, Figure, Plan, Table, median, print_step, range};
 use super::memory::compact;
 use super::scene::{Scene, closed_loop};
 use crate::bench::load::{self, Outcome, Profile};
@@ -100,7 +100,6 @@ fn push_pairs(table: &mut Table, phases: &[Phase]) -> anyhow::Result<()> {
     let ratios = |of: fn(&Outcome) -> f64| -> Vec<f64> {
         pairs.iter().map(|(before, during)| of(&during.puts) / of(&before.puts)).collect()
     };
-    let notes: Vec<_> = pairs.iter().map(|(before, during)| format!("{before} → {during}")).collect();
     let what = "a million objects of 1 KiB, 256 clients put 1 KiB: while a checkpoint is written, relative to the \
                 time since the last one";
     for (name, figure, comparison, target, ratios) in [
@@ -114,7 +113,7 @@ fn push_pairs(table: &mut Table, phases: &[Phase]) -> anyhow::Result<()> {
             comparison,
             target,
             value: Some(median(ratios.clone())),
-            note: format!("{} ({})", list(&ratios, 2), notes.join("; ")),
+            note: format!("{} in {} checkpoints", range(&ratios, 2), ratios.len()),
         });
     }
     Ok(())

@@ -7,7 +7,7 @@ use anyhow::Context;
 use journal_client::Journal;
 use tokio::time::{sleep, timeout};
 
-use super::super::{Comparison, Figure, Plan, Table, list, median, print_step};
+use super::super::{Comparison, Figure, Plan, Table, list, median, print_step, range};
 use super::scene::{Scene, closed_loop};
 use crate::bench::load::{self, Profile};
 use local_cluster::procfs;
@@ -42,7 +42,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
             "{objects} objects in a checkpoint of {:.0} MB, and {tail} entries: {} s, {:.0} MB/s of objects, at most \
              {:.0} MB resident",
             checkpoint_bytes as f64 / 1e6,
-            list(&times, 1),
+            range(&times, 1),
             objects as f64 * OBJECT_BYTES as f64 / 1e6 / time,
             memory as f64 / 1e6
         );
@@ -60,7 +60,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         comparison: Comparison::Below,
         target: 10.0,
         value: Some(medians[1]),
-        note: notes.join("; "),
+        note: notes.swap_remove(1),
     });
     table.push(Figure {
         name: NAMES[1].into(),

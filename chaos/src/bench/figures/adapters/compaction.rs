@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use tokio::time::{Instant, sleep};
 
-use super::super::{Comparison, Figure, Plan, Table, list, median, print_step};
+use super::super::{Comparison, Figure, Plan, Table, median, print_step, range};
 use super::memory::compact;
 use super::scene::{Scene, closed_loop, name, side};
 use crate::bench::load::{self, Profile};
@@ -23,7 +23,6 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 
 pub async fn measure(plan: &Plan, adapters: usize, table: &mut Table) -> anyhow::Result<()> {
     let mut ratios = Vec::new();
-    let mut notes = Vec::new();
     for number in 1..=plan.pairs {
         print_step(format!(
             "pair {number} of {}: {}, {REVISIONS} revisions, half of the full load, a compaction",
@@ -53,8 +52,8 @@ pub async fn measure(plan: &Plan, adapters: usize, table: &mut Table) -> anyhow:
         let (during, took) = tokio::join!(scene.load("during", during), compacting);
         let (during, took) = (during?, took?);
         ratios.push(during.all.p99_us as f64 / before.all.p99_us.max(1) as f64);
-        notes.push(format!(
-            "{} → {} ms in {:.0} s",
+        print_step(format!(
+            "p99 {} → {} ms in {:.0} s",
             before.all.p99_us as f64 / 1e3,
             during.all.p99_us as f64 / 1e3,
             took.as_secs_f64()
@@ -73,7 +72,7 @@ pub async fn measure(plan: &Plan, adapters: usize, table: &mut Table) -> anyhow:
         comparison: Comparison::AtMost,
         target: 1.5,
         value: Some(median(ratios.clone())),
-        note: format!("{} ({})", list(&ratios, 2), notes.join("; ")),
+        note: range(&ratios, 2),
     });
     Ok(())
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use tokio::time::{Instant, sleep};
 
-use super::super::{Comparison, Figure, Plan, Table, list, median, print_step};
+use super::super::{Comparison, Figure, Plan, Table, median, print_step, range};
 use local_cluster::{Adapter, AdapterOptions, Ports, get};
 
 pub const NAMES: [&str; 1] = ["ephemeral_ready"];
@@ -43,7 +43,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         comparison: Comparison::Below,
         target: 50.0,
         value: Some(median(times.clone())),
-        note: list(&times, 0),
+        note: range(&times, 0),
     });
     Ok(())
 }

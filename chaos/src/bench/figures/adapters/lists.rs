@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 
-use super::super::{Comparison, Figure, Plan, Table, list, median, print_step};
+use super::super::{Comparison, Figure, Plan, Table, median, print_step, range};
 use super::scene::{Scene, name, side};
 use local_cluster::etcd;
 use local_cluster::kubernetes::{ControlPlane, Intervals, Programs, Storage};
@@ -87,7 +87,7 @@ fn figure(adapters: usize, which: usize, values: Vec<f64>) -> Figure {
         comparison: Comparison::Below,
         target: 10.0,
         value: (!values.is_empty()).then(|| median(values.clone())),
-        note: if values.is_empty() { "Kubernetes could not be built here".into() } else { list(&values, 2) },
+        note: if values.is_empty() { "Kubernetes could not be built here".into() } else { range(&values, 2) },
     }
 }
 

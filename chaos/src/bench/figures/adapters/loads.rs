@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::Context;
 
-use super::super::{Comparison, Figure, Plan, Table, list, median, print_step};
+use super::super::{Comparison, Figure, Plan, Table, median, print_step, range};
 use super::scene::{self, ADAPTERS, Scene, closed_loop};
 use crate::bench::load::{Commits, Outcome, Profile};
 use local_cluster::etcd;
@@ -189,7 +189,7 @@ fn figure(adapters: usize, target: &Target, outcomes: &Outcomes) -> Figure {
         comparison: target.comparison,
         target: target.target,
         value: (!values.is_empty()).then(|| median(values.clone())),
-        note: if values.is_empty() { "etcd could not be built here".into() } else { list(&values, 2) },
+        note: if values.is_empty() { "etcd could not be built here".into() } else { range(&values, 2) },
     }
 }
 

@@ -27,6 +27,7 @@ struct Used {
 pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let Some(program) = etcd::program(&plan.repository)? else { anyhow::bail!("etcd cannot be built here") };
     let into = |side: String| print_step(format!("{OBJECTS} objects of {OBJECT_BYTES} bytes into {side}"));
+    print_step(format!("`gzip -1` compresses the values to {} of their size", compressed()?));
     into(side(0));
     let theirs = used(plan, Scene::etcd(plan, &program).await?).await?;
     let describe = |used: &Used| format!("{:.0} MB of files + {:.0} MB PSS", used.files / 1e6, used.process / 1e6);
@@ -45,13 +46,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
             comparison: Comparison::Below,
             target: 1.0,
             value: Some((ours.files + ours.process) / (theirs.files + theirs.process)),
-            note: format!(
-                "{}; etcd {}; values of `chaos load`: 32 random bytes, then words and hexadecimal numbers as in an \
-                 object of the API; `gzip -1` compresses them to {} of their size",
-                describe(&ours),
-                describe(&theirs),
-                compressed()?
-            ),
+            note: format!("{}; etcd {}", describe(&ours), describe(&theirs)),
         });
     }
     Ok(())

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 
-use super::super::{Comparison, Figure, Plan, Table, list, median, print_step};
+use super::super::{Comparison, Figure, Plan, Table, median, print_step, range};
 use super::scene::{Scene, closed_loop, name, side};
 use crate::bench::load::{Outcome, Profile};
 
@@ -54,7 +54,7 @@ pub async fn measure(plan: &Plan, adapters: usize, table: &mut Table) -> anyhow:
                 comparison: Comparison::AtMost,
                 target: 2.0,
                 value: Some(median(values.clone())),
-                note: list(&values, 2),
+                note: range(&values, 2),
             });
         }
     }

@@ -6,7 +6,7 @@ use std::process::Command;
 use anyhow::ensure;
 use tokio::time::Instant;
 
-use super::super::{Comparison, Figure, Plan, Table, list, median, print_step};
+use super::super::{Comparison, Figure, Plan, Table, median, print_step, range};
 use super::scene::Scene;
 use local_cluster::etcd;
 
@@ -46,7 +46,7 @@ impl Saved {
     }
 
     fn describe(&self) -> String {
-        format!("{:.0} MB in {} s, {:.0} MB/s", self.bytes as f64 / 1e6, list(&self.seconds, 1), self.speed())
+        format!("{:.0} MB in {} s, {:.0} MB/s", self.bytes as f64 / 1e6, range(&self.seconds, 1), self.speed())
     }
 }
 

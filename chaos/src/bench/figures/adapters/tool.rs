@@ -8,7 +8,7 @@ use std::path::Path;
 use anyhow::{Context, ensure};
 use tokio::process::Command;
 
-use super::super::{Comparison, Figure, Plan, Table, list, median, print_step};
+use super::super::{Comparison, Figure, Plan, Table, median, print_step, range};
 use super::scene::{self, ADAPTERS, Scene};
 use local_cluster::etcd;
 
@@ -59,7 +59,7 @@ fn figure(adapters: usize, clients: usize, rates: &Rates) -> Figure {
         comparison: Comparison::AtLeast,
         target: 3.0,
         value: (!ratios.is_empty()).then(|| median(ratios.clone())),
-        note: if ratios.is_empty() { "etcd could not be built here".into() } else { list(&ratios, 2) },
+        note: if ratios.is_empty() { "etcd could not be built here".into() } else { range(&ratios, 2) },
     }
 }
 

@@ -7,7 +7,7 @@ use anyhow::{Context, ensure};
 use local_cluster::etcd;
 use local_cluster::kubernetes::{ControlPlane, Intervals, Programs, Storage};
 
-use super::super::{Comparison, Figure, Plan, Table, list, median, print_step};
+use super::super::{Comparison, Figure, Plan, Table, list, median, print_step, range};
 use super::scene::{Scene, closed_loop};
 use crate::bench::load::{LoadPlan, Profile};
 
@@ -79,7 +79,7 @@ async fn compare(
     for (column, &(name, what, unit, target)) in rows.iter().enumerate() {
         let [ours, theirs] = [&ours, &theirs].map(|runs| runs.iter().map(|run| run[column]).collect::<Vec<f64>>());
         let ratios = ours.iter().zip(&theirs).map(|(ours, theirs)| ours / theirs).collect();
-        let note = format!("{}; etcd {}", list(&ours, 2), list(&theirs, 2));
+        let note = format!("{}; etcd {}", range(&ours, 2), range(&theirs, 2));
         let value = Some(median(if unit == "x" { ratios } else { ours }));
         let (name, what) = (name.into(), what.into());
         table.push(Figure { name, what, unit, comparison: Comparison::AtMost, target, value, note });

@@ -15,7 +15,7 @@ use proto::etcd::{CompactionRequest, PutRequest, RangeRequest};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::adapters::closed_loop;
-use super::{Comparison, Figure, Plan, Table, list, median, print_step};
+use super::{Comparison, Figure, Plan, Table, list, median, print_step, range};
 use crate::bench::load::{self, LoadPlan, Profile};
 use site::{Needs, Objects, Site, gb, sum_of};
 
@@ -81,7 +81,7 @@ async fn start(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         );
         let note = format!(
             "{} s from a checkpoint of {:.2} GB; {warm:.1} s with its store; {}",
-            list(&times, 1),
+            range(&times, 1),
             gb(checkpoint.bytes),
             site.peaks().1
         );
@@ -147,7 +147,7 @@ async fn renew(plan: &Plan, site: &Site, objects: Objects, table: &mut Table) ->
     });
     let (what, note) = ("lowest memory in the last third, relative to the second", format!("{} GB", list(&lows, 2)));
     add("large_count_growth", what, lows[2] / lows[1], (Comparison::AtMost, 1.1, "x"), note);
-    let (longest, note) = (sweeps.iter().copied().fold(0.0, f64::max), format!("{} s", list(&sweeps, 1)));
+    let (longest, note) = (sweeps.iter().copied().fold(0.0, f64::max), format!("{} s", range(&sweeps, 1)));
     add("large_count_sweep", "longest sweep, with forgetting", longest, (Comparison::Below, 60.0, "s"), note);
 
     let checkpoint = site.newest_checkpoint().await?.context("no checkpoint was registered")?;
