@@ -6,6 +6,7 @@
 
 mod adapters;
 mod disks;
+mod document;
 mod failover;
 mod idle;
 mod large;
@@ -17,13 +18,10 @@ mod samples;
 mod table;
 mod throughput;
 
-use std::path::Path;
-
-use anyhow::Context;
-
 use plan::print_step;
 use samples::{list, median, range, worst};
 
+pub use document::write_into;
 pub use plan::Plan;
 pub use table::{Comparison, Figure, Table};
 
@@ -55,11 +53,4 @@ pub async fn measure(plan: &Plan) -> Table {
     members::measure(plan, &mut table).await;
     large::measure(plan, &mut table).await;
     table
-}
-
-/// Writes `text` into a document, between its `figures: begin` and `figures: end` comments.
-pub fn write_into(document: &Path, text: &str) -> anyhow::Result<()> {
-    let old = std::fs::read_to_string(document).with_context(|| format!("cannot read {}", document.display()))?;
-    let new = table::replace(&old, text).with_context(|| format!("{} has no place for figures", document.display()))?;
-    std::fs::write(document, new).with_context(|| format!("cannot write {}", document.display()))
 }

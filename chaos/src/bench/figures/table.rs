@@ -107,9 +107,6 @@ impl Table {
             text.push_str(&figure.row(&figure.what));
             text.extend(self.twin(figure, ONE, THREE).map(|twin| twin.row("3 adapters")));
         }
-        if !self.missing.is_empty() {
-            text.push_str(&format!("\nNot measured: {}.\n", self.missing.join("; ")));
-        }
         text
     }
 
@@ -132,15 +129,6 @@ impl Table {
 
 const ONE: &str = "adapter1_";
 const THREE: &str = "adapter3_";
-const BEGIN: &str = "<!-- figures: begin -->";
-const END: &str = "<!-- figures: end -->";
-
-/// Returns the document with `text` between `BEGIN` and `END`, or `None` if either marker is missing.
-pub fn replace(document: &str, text: &str) -> Option<String> {
-    let (before, rest) = document.split_once(BEGIN)?;
-    let (_, after) = rest.split_once(END)?;
-    Some(format!("{before}{BEGIN}\n{}\n{END}{after}", text.trim_end()))
-}
 
 /// Formats with up to two decimals, and with fewer for values of 10 or more.
 fn number(value: f64) -> String {
@@ -186,14 +174,5 @@ mod tests {
             "| `adapter3_b` | longest gap | skipped | < 3 s |  |",
         ];
         assert_eq!(text.lines().skip(4).collect::<Vec<_>>(), expected);
-    }
-
-    #[test]
-    fn only_the_text_between_the_markers_is_replaced() {
-        let document = format!("head\n{BEGIN}\nold\n{END}\nfoot\n");
-        let new = replace(&document, "new\n").unwrap();
-        assert_eq!(new, format!("head\n{BEGIN}\nnew\n{END}\nfoot\n"));
-        assert_eq!(replace(&new, "new").unwrap(), new);
-        assert_eq!(replace("no markers", "new"), None);
     }
 }

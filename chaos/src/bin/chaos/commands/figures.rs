@@ -67,13 +67,14 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let table = runtime.block_on(figures::measure(&plan));
     eprintln!("{}", table.runs());
-    if !args.dry {
+    if !args.dry && !table.figures.is_empty() {
         let commit = git(&args.repository, &["rev-parse", "--short=12", "HEAD"]);
         figures::write_into(&document, &table.markdown(&procfs::machine(), &commit, &plan.lengths()))?;
         eprintln!("==> {} updated", document.display());
     }
     table.figures.iter().for_each(|figure| println!("{}", figure.line()));
     ensure!(table.missing.is_empty(), "not measured: {}", table.missing.join("; "));
+    ensure!(!table.figures.is_empty(), "--only matches no figure: {} has their names", document.display());
     Ok(())
 }
 
