@@ -8,16 +8,40 @@ use crate::support::{Deployment, TIMEOUT};
 
 #[tokio::test]
 async fn reads_through_the_nearest_node_are_never_stale() {
-    let options = Options { zones: Some(Duration::from_millis(10)), ..Options::default() };
-    let deployment = Deployment::on(options, 3, |_| Vec::new()).await;
-    let cluster = deployment.cluster.as_ref().unwrap();
-    let reads_near = |adapter: &&Adapter| std::fs::read_to_string(adapter.log()).unwrap().contains("a near follower");
+    let deployment = in_zones(3).await;
     let found = async {
-        while deployment.adapters.iter().filter(reads_near).count() < 2 {
+        while near_readers(&deployment) < 2 {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
     tokio::time::timeout(TIMEOUT, found).await.expect("two adapters have a follower in their zone");
+    read_while_nodes_restart(&deployment).await;
+    deployment.stop().await;
+}
+
+#[tokio::test]
+async fn among_five_voters_adapters_read_from_the_leader_alone() {
+    let deployment = in_zones(5).await;
+    read_while_nodes_restart(&deployment).await;
+    assert_eq!(near_readers(&deployment), 0);
+    deployment.stop().await;
+}
+
+/// Each node has a zone of its own, and the first three zones have an adapter.
+async fn in_zones(nodes: usize) -> Deployment {
+    let options = Options { nodes: Some(nodes), zones: Some(Duration::from_millis(10)), ..Options::default() };
+    Deployment::on(options, 3, |_| Vec::new()).await
+}
+
+/// How many adapters have ever read from a follower.
+fn near_readers(deployment: &Deployment) -> usize {
+    let reads_near = |adapter: &&Adapter| std::fs::read_to_string(adapter.log()).unwrap().contains("a near follower");
+    deployment.adapters.iter().filter(reads_near).count()
+}
+
+/// Kills and starts each node in turn. Every put must be visible in the next zone at once.
+async fn read_while_nodes_restart(deployment: &Deployment) {
+    let cluster = deployment.cluster.as_ref().unwrap();
     let mut clients = [0, 1, 2].map(|number| deployment.client(number));
     let mut written = 0;
     for node in cluster.nodes() {
@@ -36,5 +60,4 @@ async fn reads_through_the_nearest_node_are_never_stale() {
             }
         }
     }
-    deployment.stop().await;
 }
