@@ -13,7 +13,7 @@ use proto::etcd::{PutRequest, RequestOp, TxnRequest};
 use rand::RngCore;
 use tokio::time::{Instant, sleep};
 
-use super::{Comparison, Figure, Plan, Table, adapters, median, print_step, range, worst};
+use super::{Comparison, Figure, Plan, Table, adapters, list, median, print_step, range, worst};
 
 /// For each size of the database: its name, its bytes, and the longest pause in seconds. The target for 1 GB is the
 /// default of `ETCD_SWITCH_PAUSE_MAX`.
@@ -179,7 +179,7 @@ async fn idle(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         comparison: Comparison::AtMost,
         target: 120.0,
         value: Some(sizes.iter().sum()),
-        note: range(&sizes, 1),
+        note: list(&sizes, 1),
     });
     table.push(Figure {
         name: IDLE_NAMES[1].into(),
