@@ -30,11 +30,12 @@ use crate::process::tasks::Tasks;
 use crate::replica::apply::{Fatal, SharedApplyStatus};
 use crate::replica::boot::find::{Finder, Found, log_refusal};
 use crate::replica::boot::progress::Step;
-use crate::replica::boot::{CannotContinue, Record, Replaced};
+use crate::replica::boot::{CannotContinue, Replaced};
 use crate::replica::env::Env;
 use crate::replica::linearizable::Shorter;
 use crate::replica::nodes::Nodes;
 use crate::replica::proposal::EndReason;
+use crate::replica::record::Record;
 use crate::replica::{Background, Process, Replica, boot, name};
 use etcd_state::command::Command;
 

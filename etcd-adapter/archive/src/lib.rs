@@ -12,6 +12,7 @@
 //! `rebuild → copy, rehearsal → restore → moment → journal → store`.
 
 pub mod as_of;
+pub mod blocked;
 pub mod copy;
 pub mod journal;
 pub mod metrics;

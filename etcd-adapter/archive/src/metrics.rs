@@ -14,7 +14,7 @@ use journal_service::metrics::{Page, Process};
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
 
-use crate::rebuild::Cause;
+use crate::blocked::Cause;
 
 proto::declare_metrics! {
     /// The archiver's metrics, apart from those of the process.

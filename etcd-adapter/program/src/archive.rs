@@ -22,9 +22,8 @@ use journal_service::values::duration;
 use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
 
-use crate::flags::JournalFlags;
+use crate::flags::{JournalFlags, Work};
 use crate::rebuild;
-use crate::work::Work;
 
 /// Before the first trial restore, the archiver lists the archive repeatedly, until the archive holds enough for a
 /// restore. This is the shortest time between two such listings. The limit exists because object stores charge for each

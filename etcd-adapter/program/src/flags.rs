@@ -1,7 +1,12 @@
 //! Flags that several subcommands share.
 
+use std::path::PathBuf;
+
+use anyhow::Context;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use etcd_adapter::config::{Journal, LoadError, journal_flags};
+
+use crate::work::WorkDir;
 
 /// An adapter's flags for its journal. They are checked only by [`JournalFlags::journal`], because some subcommands do
 /// not always need a journal.
@@ -31,5 +36,19 @@ impl FromArgMatches for JournalFlags {
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
         self.0 = matches.clone();
         Ok(())
+    }
+}
+
+#[derive(clap::Args, Clone)]
+pub struct Work {
+    /// Directory for a temporary copy of the data [default: the system's temporary directory]
+    #[arg(long, value_name = "DIR")]
+    work_dir: Option<PathBuf>,
+}
+
+impl Work {
+    pub fn begin(&self) -> anyhow::Result<WorkDir> {
+        let dir = self.work_dir.clone().unwrap_or_else(std::env::temp_dir);
+        WorkDir::below(&dir).with_context(|| format!("cannot write to {}: choose another --work-dir", dir.display()))
     }
 }

@@ -17,8 +17,7 @@ use etcd_file::{LogEnd, Reader, Tail};
 use journal_client::{FillingKind, Published};
 
 use crate::archive::connect;
-use crate::flags::JournalFlags;
-use crate::work::Work;
+use crate::flags::{JournalFlags, Work};
 
 #[derive(clap::Args)]
 #[command(
@@ -51,7 +50,7 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
     let work = args.work.begin()?;
     let mut content = unless_stopped(read(&args.source, args.wal_dir, work.path())).await?;
     publish(&destination, &mut content).await?;
-    println!("The journal `{name}` has {}.", summary(&content));
+    println!("The journal `{name}` has {}.", content.summary());
     print_partitions(&content)?;
     println!("Next: start adapters with --journal {name}, and with the --quota-backend-bytes that the cluster had.");
     print_log_end(&content);
@@ -64,12 +63,6 @@ pub async fn publish(destination: &Destination, content: &mut Content) -> anyhow
     let published =
         until_stopped(destination.publish(content, now_ms(), &mut |rows, bytes| line.show(rows, bytes))).await?;
     published.context("interrupted: run this command again")?
-}
-
-pub fn summary(content: &Content) -> String {
-    let state = content.state();
-    let (keys, leases, users) = (state.index().live(), state.leases().len(), state.auth().users().len());
-    format!("revision {}, {keys} keys, {leases} leases and {users} users", state.revision())
 }
 
 /// Says which partition table and tier come with the content, because they decide its quotas.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Context;
 use async_trait::async_trait;
 use etcd_adapter::config::{Journal, LoadError};
-use etcd_adapter::transfer::remote::address_of;
+use etcd_adapter::replica::summary::address_of;
 use etcd_adapter::transfer::until_stopped;
 use etcd_archive::metrics::now_ms;
 use etcd_archive::rebuild::{self, Event, Outcome, Rebuilder, Site};
@@ -18,9 +18,8 @@ use journal_service::values::duration;
 use tokio::process::Command;
 
 use crate::archive::connect;
-use crate::flags::JournalFlags;
+use crate::flags::{JournalFlags, Work};
 use crate::rescue::Access;
-use crate::work::Work;
 
 /// The archiver's default for `--max-loss`. It is twice the default of `--every`.
 const MAX_LOSS: Duration = Duration::from_secs(60);

@@ -13,8 +13,7 @@ use journal_service::metrics::Process;
 use tokio::time::Instant;
 
 use crate::archive::{JOURNAL_PREFIX, connect};
-use crate::flags::JournalFlags;
-use crate::work::Work;
+use crate::flags::{JournalFlags, Work};
 
 #[derive(clap::Args)]
 #[command(

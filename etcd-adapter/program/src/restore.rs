@@ -20,10 +20,10 @@ use journal_client::FillingKind;
 use proto::Position;
 
 use crate::archive::{JOURNAL_PREFIX, Past, When, connect, open};
-use crate::flags::JournalFlags;
+use crate::flags::{JournalFlags, Work};
 use crate::import;
 use crate::rescue::{Access, Fetched, names_adapters};
-use crate::work::{Work, WorkDir};
+use crate::work::WorkDir;
 
 #[derive(clap::Args)]
 #[command(
@@ -190,7 +190,7 @@ impl Args {
             }
         };
         let position = content.source.map(|source| format!(", up to position {}", source.position));
-        println!("It has {}{}.", import::summary(&content), position.unwrap_or_default());
+        println!("It has {}{}.", content.summary(), position.unwrap_or_default());
         import::print_partitions(&content)?;
         if self.file.is_some() && content.partitions()?.is_some() {
             let bytes = content.state().logical_bytes();

@@ -6,29 +6,14 @@
 use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use anyhow::Context;
 use tempfile::TempDir;
 
 const PREFIX: &str = "etcd-adapter-work-";
 /// How often a directory is created before the command gives up. An attempt fails only if another command cleans up
 /// between the directory's creation and its locking.
 const TRIES_MAX: u32 = 10;
-
-#[derive(clap::Args, Clone)]
-pub struct Work {
-    /// Directory for a temporary copy of the data [default: the system's temporary directory]
-    #[arg(long, value_name = "DIR")]
-    work_dir: Option<PathBuf>,
-}
-
-impl Work {
-    pub fn begin(&self) -> anyhow::Result<WorkDir> {
-        let dir = self.work_dir.clone().unwrap_or_else(std::env::temp_dir);
-        WorkDir::below(&dir).with_context(|| format!("cannot write to {}: choose another --work-dir", dir.display()))
-    }
-}
 
 /// A directory that only its owner can read. It is deleted on drop.
 pub struct WorkDir {

@@ -15,8 +15,8 @@ use super::convert::alarm_kind;
 use super::{Shared, answer_of, drain_of, snapshot, status, unexpected};
 use crate::auth::Credentials;
 use crate::config::{STORAGE_VERSION, VERSION};
+use crate::replica::summary::SUMMARY_METADATA;
 use crate::replica::view::ReadError;
-use crate::transfer::remote::SUMMARY_METADATA;
 use etcd_state::command::{AlarmAction, AlarmKind, Command};
 use etcd_state::mvcc::{Alarm, Answer, At, HashKv, KvHash, Revision, State};
 

@@ -58,7 +58,7 @@ pub fn stream(shared: Arc<Shared>) -> Response<ReceiverStream<Message>> {
     response
 }
 
-/// Answers with a [`Summary`](crate::transfer::remote::Summary) instead of the snapshot.
+/// Answers with a [`Summary`](crate::replica::summary::Summary) instead of the snapshot.
 pub fn summary(shared: &Shared) -> Result<Response<ReceiverStream<Message>>, Status> {
     let summary = shared.replica.view.record_failure(shared.replica.summary().map_err(ReadError::from))?;
     let blob = serde_json::to_vec(&summary).map_err(|error| Status::internal(error.to_string()))?.into();

@@ -18,6 +18,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use crate::http2::connection::Transport;
 pub use auth::{Auth, Tokens};
 use clap::ArgMatches;
 pub use file::parse as parse_file;
@@ -149,16 +150,6 @@ pub struct Journal {
     pub endpoints: Vec<String>,
     pub tls: Option<journal_client::Tls>,
     pub allow_plaintext: bool,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Transport {
-    /// Maximum number of concurrent calls on one connection.
-    pub concurrent_streams: Option<u32>,
-    /// The minimum interval between a client's pings. A connection that keeps pinging more often is closed.
-    pub keepalive_min_time: Duration,
-    pub keepalive_interval: Duration,
-    pub keepalive_timeout: Duration,
 }
 
 /// Rules for HTTP requests other than gRPC calls.

@@ -17,7 +17,6 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use super::Handler;
 use super::session::Session;
-use crate::config::Transport;
 use crate::memory::Account;
 
 /// Size of the input buffer in bytes. Any frame fits.
@@ -37,6 +36,17 @@ const CALLS_INTERVAL: Duration = Duration::from_secs(30);
 const OUT_BYTES_KEPT: usize = 64 << 10;
 /// How long a client may take to read the last frames and to close its side.
 const CLOSE_MAX: Duration = Duration::from_secs(5);
+
+/// The settings of a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Transport {
+    /// Maximum number of concurrent calls on one connection.
+    pub concurrent_streams: Option<u32>,
+    /// The minimum interval between a client's pings. A connection that keeps pinging more often is closed.
+    pub keepalive_min_time: Duration,
+    pub keepalive_interval: Duration,
+    pub keepalive_timeout: Duration,
+}
 
 pub struct Connection<I, A: Handler> {
     io: I,

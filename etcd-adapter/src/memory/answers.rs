@@ -24,8 +24,8 @@ use tokio::task::futures::TaskLocalFuture;
 use tokio::time::Instant;
 
 use super::Claim;
+use super::count::Count;
 use super::sending::Sending;
-use crate::metrics::Count;
 
 /// The lane for small responses gets `1 / SMALL_SHARE` of the memory for responses.
 const SMALL_SHARE: usize = 4;

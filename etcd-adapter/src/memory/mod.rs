@@ -18,6 +18,7 @@
 
 pub mod answers;
 mod claim;
+mod count;
 mod pool;
 pub mod requests;
 mod sending;
@@ -26,6 +27,7 @@ use std::sync::Arc;
 
 use answers::AnswerMemory;
 pub use claim::{Claim, NoMemory, TINY_BYTES};
+pub use count::Count;
 pub use pool::{Account, Pool, PoolShare};
 use requests::{Address, RequestMemory};
 pub use requests::{Charge, ChargedBytes, Charges, Hold, Rank, Refused};

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::answers::Payer;
+use super::count::Count;
 use super::requests::{Charges, RequestMemory};
-use crate::metrics::Count;
 
 /// An account updates its pool only when its usage has changed by this many bytes, so that connections do not contend
 /// for the pool's counter on each call. This is also the amount that each connection may always hold, however full the

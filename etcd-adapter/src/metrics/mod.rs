@@ -23,6 +23,7 @@ use etcd_state::command::Command;
 use etcd_state::mvcc::{Answer, Applied, OpAnswer, OpResult};
 use proto::Trouble;
 
+pub use crate::memory::Count;
 pub use declared::{ADAPTER, ETCD, SUPERVISOR};
 pub use journal_service::metrics::Histogram;
 
@@ -60,22 +61,6 @@ const MEASURED_ENTRIES: u64 = 100_000;
 /// Linearizable reads ask the journal for its tail. If such a request takes longer than this, it counts as a slow read,
 /// as in etcd.
 const SLOW_READ: Duration = Duration::from_millis(500);
-
-/// A counter.
-#[derive(Default)]
-pub struct Count(AtomicU64);
-
-impl Count {
-    pub fn add(&self, more: u64) {
-        if more > 0 {
-            self.0.fetch_add(more, Ordering::Relaxed);
-        }
-    }
-
-    pub fn get(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
-    }
-}
 
 /// Byte counters for a set of connections.
 #[derive(Default)]

@@ -16,8 +16,8 @@ use tokio::runtime::{Builder, Runtime};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::process::liveness::Liveness;
-use crate::replica::boot::Record;
 use crate::replica::name::Identity;
+use crate::replica::record::Record;
 use crate::replica::store::{Memory, Store, StoreError};
 
 /// The environment of an adapter. Where a field is `None`, the adapter behaves as in production.

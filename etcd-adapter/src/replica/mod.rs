@@ -26,9 +26,11 @@ pub mod partitions;
 mod periodic_tasks;
 pub mod proposal;
 mod readiness;
+pub mod record;
 pub mod snapshot;
 mod start;
 pub mod store;
+pub mod summary;
 pub mod view;
 pub mod watch;
 
@@ -43,7 +45,7 @@ use crate::config::Config;
 use crate::failover::served::ForwardedPosition;
 use crate::process::liveness::Work;
 use crate::process::store_space::StoreSpace;
-use crate::transfer::remote::{Summary, known_adapters, reported_ms};
+use crate::replica::summary::{Summary, known_adapters, reported_ms};
 use apply::{ApplyStatus, SharedApplyStatus};
 use env::Drive;
 use etcd_state::command::{AlarmAction, AlarmKind, Command};
@@ -52,6 +54,7 @@ use lease_clock::LeaseClock;
 use linearizable::ReadConfirmation;
 use partitions::Partitions;
 use proposal::Proposer;
+use record::Record;
 use snapshot::Snapshots;
 use view::{ReadError, View};
 use watch::Hub;
@@ -95,7 +98,7 @@ pub struct Replica {
     reports_ready: Arc<AtomicBool>,
     /// The store was opened without a journal, only to be handed out. Its state never changes.
     pub(crate) is_offline: bool,
-    record: boot::Record,
+    record: Record,
     /// The served position of earlier processes, where it may be beyond this store. `None` if it is unknown.
     served_before: Option<Position>,
 }
@@ -128,7 +131,7 @@ impl Replica {
         let ApplyStatus { applied, hash, disagrees, doubtful, .. } = *self.apply_status.lock();
         let forwarded = self.forwarded.as_ref().map_or(Position::NONE, ForwardedPosition::get);
         let (known, time_ms) = self.view.with_state(|state| (known_adapters(state), reported_ms(state)));
-        let boot::Record { cluster_id, identity, is_ahead, .. } = self.record.clone();
+        let Record { cluster_id, identity, is_ahead, .. } = self.record.clone();
         Ok(Summary {
             name: self.config.name.clone(),
             cluster_id,

@@ -36,6 +36,7 @@ use crate::failover::served;
 use crate::memory::Budget;
 use crate::metrics::Metrics;
 use crate::process::tasks::Tasks;
+use crate::replica::record::Record;
 use etcd_state::command::{HelloNode, StatusReport};
 use etcd_state::mvcc::{Member, State};
 
@@ -239,7 +240,7 @@ impl Replica {
             forwarded: applier.served_position.as_ref().map(|served| served.forwarded()),
             reports_ready,
             is_offline: false,
-            record: boot::Record::of(description),
+            record: Record::of(description),
             // The replay has passed everything that was committed before this start.
             served_before: Some(Position::NONE),
         };

@@ -81,6 +81,13 @@ pub struct Content {
 }
 
 impl Content {
+    /// The revision, and the numbers of keys, leases and users, for messages.
+    pub fn summary(&self) -> String {
+        let state = self.state();
+        let (keys, leases, users) = (state.index().live(), state.leases().len(), state.auth().users().len());
+        format!("revision {}, {keys} keys, {leases} leases and {users} users", state.revision())
+    }
+
     /// The state of a store, which was filled from this journal.
     pub fn of_store(journal: JournalIdentity, store: Store, state: State) -> Content {
         let source = Some(Source { journal, position: state.applied() });

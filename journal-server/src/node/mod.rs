@@ -33,7 +33,7 @@ use crate::node::catalogue::Groups;
 use crate::node::forming::Forming;
 use crate::node::history::History;
 use crate::node::peer_disks::{DiskReport, PeerDisks};
-use crate::node::replacement::Checks;
+use crate::node::replacement::checks::Checks;
 use crate::process::disk::{Disk, DiskHealth, SpaceLevel, UrgentRateLimit};
 use crate::process::health::{Check, Health};
 use crate::process::metrics::{self, Counter};

@@ -8,9 +8,10 @@ use journal_client::{Description, Error, Journal, Reason, RetiredJournal};
 use proto::Lineage;
 use tokio::time::{Instant, timeout};
 
-use super::plan::{Blocked, Cause, works};
+use super::plan::works;
 use super::survey::{Archived, Known, Log, Place, Survey};
 use super::{LONG, Rebuilder};
+use crate::blocked::{Blocked, Cause};
 use crate::moment::Moment;
 use crate::restore::choose;
 use crate::store::Archive;

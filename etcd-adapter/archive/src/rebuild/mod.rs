@@ -38,13 +38,13 @@ use proto::{JournalName, Position};
 use tokio::time::{Instant, sleep, timeout};
 
 use self::ask::Seen;
-pub use self::plan::{Blocked, Cause};
 use self::plan::{Plan, Source, Step};
 use self::read::Differs;
 pub use self::read::{File, Work};
 use self::report::{Chosen, is_lossy};
 pub use self::report::{Report, Verdict};
 pub use self::survey::{Archived, Known, Log, Place, Survey};
+use crate::blocked::{Blocked, Cause};
 use crate::metrics::Metrics;
 use crate::moment::time;
 use crate::store::Archive;

@@ -9,7 +9,6 @@
 //! The driver adds the time for which both must hold, and the third condition: the fence. Silence is never evidence.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::time::Duration;
 
 use etcd_adapter::transfer::remote::Unheard;
@@ -17,52 +16,10 @@ use journal_client::{JournalIdentity, NamedNode};
 use proto::Position;
 
 use super::survey::{Known, Place, Survey};
+use crate::blocked::{Blocked, Cause};
 
 /// A cluster counts as working if a node has seen a leader within this time. A working one stays below a second.
 const LEADER_GONE: Duration = Duration::from_secs(2);
-
-/// Why a rebuild cannot go on.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Blocked {
-    pub cause: Cause,
-    pub why: String,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Cause {
-    /// The first condition does not hold.
-    MayReturn,
-    /// The second condition does not hold.
-    HasLeader,
-    /// The copies belong to different clusters, or another journal has the name.
-    OtherJournal,
-    /// An adapter runs, but does not hand out its state.
-    AdapterRefuses,
-    Fence,
-    NoSource,
-    MaxLoss,
-    /// A step has failed.
-    Failed,
-}
-
-impl Cause {
-    /// Whether a person is needed. Without evidence there may be no outage at all, and an outage pages by itself.
-    pub fn pages(self) -> bool {
-        !matches!(self, Cause::MayReturn | Cause::HasLeader)
-    }
-
-    pub fn because(self, why: impl Into<String>) -> Blocked {
-        Blocked { cause: self, why: why.into() }
-    }
-}
-
-impl fmt::Display for Blocked {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.why)
-    }
-}
-
-impl std::error::Error for Blocked {}
 
 /// A rebuild for which the first two conditions hold.
 #[derive(Debug, Clone, PartialEq)]

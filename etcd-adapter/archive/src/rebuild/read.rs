@@ -8,8 +8,8 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, ensure};
 use async_trait::async_trait;
 use etcd_adapter::replica::env::{Drive, Env, Hashes, InMemory};
+use etcd_adapter::replica::summary::{known_adapters, reported_ms};
 use etcd_adapter::transfer::Content;
-use etcd_adapter::transfer::remote::{known_adapters, reported_ms};
 use etcd_file::{Reader, Tail as Wal};
 use futures::{StreamExt, TryStreamExt};
 use journal_client::{

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use etcd_adapter::transfer::remote::Summary;
+use etcd_adapter::replica::summary::Summary;
 use journal_client::JournalIdentity;
 use proto::Position;
 

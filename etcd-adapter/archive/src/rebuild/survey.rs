@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use etcd_adapter::transfer::remote::{Summary, Unheard};
+use etcd_adapter::replica::summary::Summary;
+use etcd_adapter::transfer::remote::Unheard;
 use journal_client::{Description, JournalIdentity, NodeStatus};
 use proto::journal::Stage;
 use proto::{JournalId, Lineage, Position};

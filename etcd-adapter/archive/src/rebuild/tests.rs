@@ -1,6 +1,7 @@
 //! The plan, the verdicts, and the check of a log. Tests with real processes and the simulation run the driver.
 
-use etcd_adapter::transfer::remote::{Summary, Unheard};
+use etcd_adapter::replica::summary::Summary;
+use etcd_adapter::transfer::remote::Unheard;
 use etcd_state::command::{Command, EntryBody, Hello, LEVEL, Put, encode};
 use journal_client::{Description, Entry, Error, MemoryJournal, NamedNode, NodeStatus, RetiredDirectory};
 use proto::journal::{GroupStatus, JournalInfo, Members, SeenLeader, Voters};

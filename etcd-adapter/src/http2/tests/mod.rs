@@ -11,10 +11,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio_util::sync::CancellationToken;
 
 use super::Handler;
-use super::connection::Connection;
+use super::connection::{Connection, Transport};
 use super::frame::{self, HEADER_BYTES, Header, Reason, flag, kind};
 use super::fuzz::{self, Echo, enveloped};
-use crate::config::Transport;
 
 const PIPE_BYTES: usize = 64 << 10;
 

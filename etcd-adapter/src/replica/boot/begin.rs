@@ -26,10 +26,11 @@ use tokio::time::sleep;
 use super::find::{RESTORE, is_unused, is_whole};
 use super::follow::SetAside;
 use super::load::{self, CheckpointError, Mismatch};
-use super::{CannotContinue, RELEASE_RETRY, RELEASE_TRIES, Record, cluster_id, journal_key};
+use super::{CannotContinue, RELEASE_RETRY, RELEASE_TRIES, cluster_id, journal_key};
 use crate::process::store_space::StoreSpace;
 use crate::replica::boot::progress::{Loading, Progress, Step};
 use crate::replica::env::{DataDirectory, Drive};
+use crate::replica::record::Record;
 use crate::replica::store::{Origin, Store, StoreError};
 
 /// Maximum attempts to find a source in the journal before the start fails, and the pause between attempts.

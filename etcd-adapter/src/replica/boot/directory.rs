@@ -8,11 +8,11 @@ use anyhow::{Context, ensure};
 use etcd_state::mvcc::State;
 use journal_client::JournalIdentity;
 
-use super::Record;
 use crate::failover::served;
 use crate::process::store_space::BALLAST;
 use crate::replica::env::DataDirectory;
 use crate::replica::name::Identity;
+use crate::replica::record::Record;
 use crate::replica::store::{RocksOptions, Store, StoreError};
 
 const IDENTITY: &str = "identity";

@@ -17,13 +17,14 @@ use journal_client::{
 use proto::{Position, Trouble};
 use tokio::time::sleep;
 
+use super::data_directory;
 use super::progress::{Progress, Step};
-use super::{Record, data_directory};
 use crate::config::{self, Config, Source};
 use crate::metrics::Metrics;
 use crate::metrics::traffic::CountingConnector;
 use crate::replica::Replica;
 use crate::replica::env::{Env, OwnCluster};
+use crate::replica::record::Record;
 
 /// Interval between two searches for a replacement while the journal is lost, and between two checks during a start
 /// that the journal still answers.

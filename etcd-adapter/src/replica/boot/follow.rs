@@ -7,9 +7,9 @@
 use anyhow::Context;
 use proto::Position;
 
-use super::Record;
 use super::begin::Sources;
 use super::find::check_continues;
+use crate::replica::record::Record;
 
 /// A store that this start has set aside.
 pub(super) struct SetAside {

@@ -9,7 +9,6 @@ mod follow;
 pub mod generation;
 mod load;
 pub mod progress;
-mod record;
 pub mod replay;
 
 use std::sync::Arc;
@@ -26,13 +25,13 @@ use crate::process::store_space::StoreSpace;
 use crate::replica::boot::progress::Progress;
 use crate::replica::env::{DataDirectory, Env, InMemory};
 use crate::replica::name::Identity;
+use crate::replica::record::Record;
 use crate::replica::store::Store;
 use begin::Sources;
 pub use begin::{newest, tail_of};
 pub use directory::{Directory, is_data_directory, read_stopped};
 use etcd_state::mvcc::State;
 pub use find::{CannotContinue, Replaced};
-pub use record::Record;
 
 /// How many times to retry opening or deleting a store, and the pause between attempts. Retries are needed because the
 /// store's previous user may still hold it.

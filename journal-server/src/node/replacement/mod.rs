@@ -5,7 +5,7 @@
 //! membership reconciler then executes it like an operator's change, so this loop has no state that must survive a
 //! crash.
 
-mod checks;
+pub(super) mod checks;
 mod rules;
 #[cfg(test)]
 mod tests;
@@ -18,7 +18,7 @@ use futures::future::{join, join_all};
 use proto::{NodeId, Trouble};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
-pub(super) use self::checks::Checks;
+use self::checks::Checks;
 use self::checks::INTERVAL;
 use self::rules::Answers;
 use crate::journal::Leadership;

@@ -21,8 +21,8 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use etcd_adapter::replica::env::WallClock;
+use etcd_archive::blocked::Cause;
 use etcd_archive::moment::Moment;
-use etcd_archive::rebuild::Cause;
 use etcd_archive::restore::choose;
 use etcd_archive::store::Archive;
 use journal_client::{Change, TrimPolicy};

@@ -16,7 +16,6 @@ use journal_client::FillingKind;
 use tokio::time::timeout;
 
 use super::files::Files;
-use crate::import::summary;
 use crate::member::begin::wait_for_cluster;
 use crate::member::context::Member;
 use crate::member::directory::{NodePlan, Origin, Record};
@@ -67,7 +66,7 @@ pub async fn take_over(member: &Member) -> anyhow::Result<()> {
         let node = member.directory.node_file()?.context("the node's file is gone")?.node_id.0;
         let destination = Destination::new(cluster, member.journal_name()?, FillingKind::Import);
         destination.publish(&mut content, now_ms(), &mut |_, _| ()).await?;
-        anyhow::Ok((node, summary(&content)))
+        anyhow::Ok((node, content.summary()))
     };
     let (node, summary) = tokio::select! {
         biased;

@@ -43,14 +43,14 @@ impl Record {
         self.identity.key == description.identity().key && self.identity.lineage == description.lineage
     }
 
-    pub(super) fn encode(&self) -> io::Result<Vec<u8>> {
+    pub(crate) fn encode(&self) -> io::Result<Vec<u8>> {
         let JournalIdentity { key, lineage: Lineage(lineage), generation } = self.identity;
         let (journal, cluster_id) = (self.name.clone(), self.cluster_id.clone());
         let file = File { journal, cluster_id, id: self.id.0, key, lineage, generation, is_ahead: self.is_ahead };
         Ok(serde_json::to_vec(&file)?)
     }
 
-    pub(super) fn decode(bytes: &[u8]) -> io::Result<Record> {
+    pub(crate) fn decode(bytes: &[u8]) -> io::Result<Record> {
         let File { journal, cluster_id, id, key, lineage, generation, is_ahead } = serde_json::from_slice(bytes)?;
         let identity = JournalIdentity { key, lineage: Lineage(lineage), generation };
         Ok(Record { name: journal, cluster_id, id: JournalId(id), identity, is_ahead })

@@ -1,0 +1,46 @@
+//! Why a rebuild cannot go on. The rebuild decides it, and the archiver's metrics report it.
+
+use std::fmt;
+
+/// Why a rebuild cannot go on.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Blocked {
+    pub cause: Cause,
+    pub why: String,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Cause {
+    /// The old majority may return.
+    MayReturn,
+    /// A node or an adapter still sees a leader.
+    HasLeader,
+    /// The copies belong to different clusters, or another journal has the name.
+    OtherJournal,
+    /// An adapter runs, but does not hand out its state.
+    AdapterRefuses,
+    Fence,
+    NoSource,
+    MaxLoss,
+    /// A step has failed.
+    Failed,
+}
+
+impl Cause {
+    /// Whether a person is needed. Without evidence there may be no outage at all, and an outage pages by itself.
+    pub fn pages(self) -> bool {
+        !matches!(self, Cause::MayReturn | Cause::HasLeader)
+    }
+
+    pub fn because(self, why: impl Into<String>) -> Blocked {
+        Blocked { cause: self, why: why.into() }
+    }
+}
+
+impl fmt::Display for Blocked {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.why)
+    }
+}
+
+impl std::error::Error for Blocked {}

@@ -1,0 +1,60 @@
+//! The summary of an adapter's state, by which a rebuild chooses among copies.
+
+use std::collections::BTreeMap;
+
+use etcd_state::mvcc::State;
+use journal_client::JournalIdentity;
+use proto::Lineage;
+use serde::{Deserialize, Serialize};
+
+/// With this metadata key, a call of Snapshot gets one message with a [`Summary`] as JSON, instead of the snapshot. So
+/// both need the role `root`, and both work without a journal.
+pub const SUMMARY_METADATA: &str = "adapter-summary";
+
+/// What an adapter's snapshot would hold, and how far its clients have seen the journal.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Summary {
+    pub name: String,
+    /// The id of the nodes' cluster that holds the journal.
+    pub cluster_id: String,
+    pub key: u64,
+    pub lineage: u64,
+    pub generation: u64,
+    /// The next position to apply, and the state hash at that position.
+    pub applied: u64,
+    pub hash: u128,
+    /// The served position, which is above `applied` if a killed process has lost the end of its store. `None` if the
+    /// adapter does not know it.
+    pub served: Option<u64>,
+    pub has_leader: bool,
+    /// Whether the state may be wrong: it differs from that of other adapters, or from the journal's history.
+    pub disagrees: bool,
+    /// See [`known_adapters`].
+    pub known: BTreeMap<String, String>,
+    /// See [`reported_ms`].
+    pub time_ms: u64,
+}
+
+impl Summary {
+    pub fn journal(&self) -> JournalIdentity {
+        JournalIdentity { key: self.key, lineage: Lineage(self.lineage), generation: self.generation }
+    }
+}
+
+/// The adapters that may have written after this state, by name, each with the host and port of its first client URL.
+/// Those that are stopped count too, because they may have started since.
+pub fn known_adapters(state: &State) -> BTreeMap<String, String> {
+    let named = state.members().filter(|member| !member.name.is_empty());
+    named.map(|it| (it.name.clone(), it.client_urls.first().map_or("", |url| address_of(url)).to_owned())).collect()
+}
+
+/// The time of a state in milliseconds since 1970: that of its last status report, or 0. Each adapter reports at least
+/// once a second.
+pub fn reported_ms(state: &State) -> u64 {
+    state.producers().values().filter_map(|producer| Some(producer.status_report?.time_ms)).max().unwrap_or(0)
+}
+
+/// The host and port in a URL. Returns an address as it is.
+pub fn address_of(url: &str) -> &str {
+    url.split_once("://").map_or(url, |(_, address)| address).trim_end_matches('/')
+}
