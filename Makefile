@@ -36,7 +36,7 @@ run: prepare ## build, start three nodes and an adapter on this machine, stop th
 release: ## build the optimised programs for this machine
 	@.ci/prepare tools
 	@echo "==> building the optimised programs in $(TARGET)/release (RocksDB alone takes a quarter of an hour)"
-	@$(RELEASE) --package journal-server --package etcd-program
+	@$(RELEASE) --package journal-server --package etcd-adapter
 	@ln -f "$(TARGET)/release/etcd-adapter" "$(TARGET)/release/etcd"
 
 dist: ## build a release into dist: archives, packages, images, chart (settings: .ci/dist/common)

@@ -2,5 +2,5 @@
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {
-    etcd_adapter::http2::fuzz::session(data);
+    etcd_http2::fuzz::session(data);
 });

@@ -2,5 +2,5 @@
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {
-    etcd_adapter::gateway::fuzz::request(data);
+    etcd_server::gateway::fuzz::request(data);
 });

@@ -7,8 +7,8 @@ use std::io::Write;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use etcd_adapter::http2::frame::{self, PREFACE, flag, kind};
-use etcd_adapter::http2::{fuzz, hpack};
+use etcd_http2::frame::{self, PREFACE, flag, kind};
+use etcd_http2::{fuzz, hpack};
 use prost::encoding;
 use proto::etcd::auth_client::AuthClient;
 use proto::etcd::*;
@@ -127,7 +127,7 @@ fn grpc_calls(method: &Method, token: &str) -> Option<Vec<bytes::Bytes>> {
 
 /// Like `grpc_calls`, over the JSON gateway. `None` if the gateway does not offer the method.
 fn json_calls(method: &Method, token: &str) -> Option<Vec<bytes::Bytes>> {
-    let (path, _) = etcd_adapter::gateway::ROUTES.iter().find(|(_, grpc_path)| *grpc_path == method.path)?;
+    let (path, _) = etcd_server::gateway::ROUTES.iter().find(|(_, grpc_path)| *grpc_path == method.path)?;
     let request = |shape: &Shape| {
         let body = json(method.request, shape);
         // A stream is left open by announcing one byte too many.

@@ -224,7 +224,7 @@ impl Operator {
         let path = format!("{}:{}", self.dir.display(), std::env::var("PATH").unwrap());
         let moment = std::time::SystemTime::now() - self.moment.elapsed();
         let moment_ms = moment.duration_since(std::time::UNIX_EPOCH).unwrap().as_millis() as u64;
-        let moment = format!("{}.{:03}", etcd_archive::moment::time(moment_ms), moment_ms % 1000);
+        let moment = format!("{}.{:03}", etcd_recovery::archive::moment::time(moment_ms), moment_ms % 1000);
         let mut shell = Command::new("sh");
         shell.args(["-ec", &script]).current_dir(&self.certificates).env("PATH", path).env("MOMENT", moment);
         // etcdctl allows 2 s for its connection and login, which a busy machine exceeds.

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use etcd_adapter::replica::partitions::TABLE_KEY;
-use etcd_adapter::replica::store::{Batch, Depth, KnownRows, Origin, RocksOptions, Store, row_bytes};
+use etcd_replica::partitions::TABLE_KEY;
+use etcd_replica::store::{Batch, Depth, KnownRows, Origin, RocksOptions, Store, row_bytes};
 use etcd_state::mvcc::{At, Revision, Row, State};
 use local_cluster::Options;
 use proto::etcd::{CompactionRequest, DeleteRangeRequest};

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use etcd_adapter::replica::partitions::TABLE_KEY;
+use etcd_replica::partitions::TABLE_KEY;
 use local_cluster::Adapter;
 use local_cluster::kubernetes::{Component, ControlPlane, Intervals, Programs, TOKEN};
 use proto::etcd::kv_client::KvClient;

@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use etcd_adapter::replica::partitions::{OTHER, Table};
+use etcd_replica::partitions::{OTHER, Table};
 use futures::future::{join_all, select_all};
 use local_cluster::{Adapter, get};
 use serde_json::{Value, json};

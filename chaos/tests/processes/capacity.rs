@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::process::{Command, Stdio};
 
-use etcd_adapter::replica::partitions::{KUBERNETES_KEY, TABLE_KEY};
+use etcd_replica::partitions::{KUBERNETES_KEY, TABLE_KEY};
 use local_cluster::{Adapter, get, sibling_program};
 use proto::etcd::auth_client::AuthClient;
 use proto::etcd::{AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest};
@@ -122,7 +122,7 @@ async fn too_many_watchers_raise_the_warning_and_refuse_the_tier() {
     let deployment = Deployment::ephemeral().await;
     let (adapter, mut client) = (&deployment.adapters[0], deployment.client(0));
     client.put(TABLE_KEY, "tier small").await.unwrap();
-    let watchers = etcd_adapter::replica::partitions::TIERS[0].watchers as usize * 11 / 10;
+    let watchers = etcd_replica::partitions::TIERS[0].watchers as usize * 11 / 10;
     let create = RequestUnion::CreateRequest(WatchCreateRequest { key: "k".into(), ..Default::default() });
     let requests = stream::iter(vec![WatchRequest { request_union: Some(create) }; watchers]).chain(stream::pending());
     let mut responses = WatchClient::new(client.channel.clone()).watch(requests).await.unwrap().into_inner();

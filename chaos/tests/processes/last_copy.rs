@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use etcd_adapter::replica::boot::{Directory, read_stopped};
-use etcd_adapter::replica::env::DataDirectory;
+use etcd_replica::boot::{Directory, read_stopped};
+use etcd_replica::env::DataDirectory;
 use local_cluster::{Adapter, AdapterOptions, Cluster, Options, get, sibling_program};
 use proto::etcd::auth_client::AuthClient;
 use proto::etcd::cluster_client::ClusterClient;

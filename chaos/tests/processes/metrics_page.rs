@@ -24,19 +24,19 @@ const SECTIONS: [(&str, &str, &[&[Metric]]); 7] = [
          it is their first two segments: in Kubernetes, the kind. `client` is the user, else the certificate's name,\n\
          else the address, or `local`; after the first hundred it is `other`. While authentication is enabled, the\n\
          metrics by key are left out, and those by client are shown on `--listen-metrics-urls` only.",
-        &[etcd_adapter::metrics::ADAPTER],
+        &[etcd_replica::metrics::ADAPTER],
     ),
-    ("Supervisor", "These are on its adapter's page.", &[etcd_adapter::metrics::SUPERVISOR]),
+    ("Supervisor", "These are on its adapter's page.", &[etcd_replica::metrics::SUPERVISOR]),
     (
         "etcd's metrics on an adapter",
         "etcd's dashboards and [most of its alerts](alerts.md#if-you-keep-etcds-alerts) work.\n\
          The one peer is called `journal`.",
-        &[etcd_adapter::metrics::ETCD],
+        &[etcd_replica::metrics::ETCD],
     ),
     (
         "Archiver",
         "Times are in Unix time, and 0 until their event happens in this process.",
-        &[etcd_archive::metrics::ARCHIVER],
+        &[etcd_recovery::metrics::ARCHIVER],
     ),
     ("Process", "Nodes, adapters and the archiver show these.", &[journal_service::metrics::PROCESS]),
 ];

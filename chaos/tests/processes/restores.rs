@@ -7,9 +7,9 @@ use std::process::Command;
 use std::sync::Arc;
 use std::task::Poll;
 
-use etcd_adapter::transfer::Destination;
-use etcd_archive::metrics::now_ms;
-use etcd_archive::restore::{env, restore};
+use etcd_recovery::metrics::now_ms;
+use etcd_recovery::restore::{env, restore};
+use etcd_recovery::transfer::Destination;
 use journal_client::{FillingKind, Journal};
 use local_cluster::{Adapter, Cluster, Options, Process, Signal, get, sibling_program};
 use tempfile::TempDir;

@@ -9,7 +9,7 @@ use std::io::{self, Read, Write};
 use std::net::SocketAddr;
 
 use anyhow::{Context, bail, ensure};
-use etcd_adapter::http2::hpack::Decoder;
+use etcd_http2::hpack::Decoder;
 use mio::net::TcpStream;
 
 use super::headers::{Encoder, Ending};

@@ -8,7 +8,7 @@
 //! beginning, and it must compute the same revisions that clients received years ago, even if those revisions were the
 //! result of a bug. So any change to a command's effect, to a refusal or to a hash needs a new feature level, even if
 //! the change is a bug fix. Entries whose level ([`command::EntryBody::level`]) is below the new level keep the old
-//! effect. Two checks guard this rule. A test replays recorded journals (`etcd-adapter/tests/mvcc/recorded.rs`), and an
+//! effect. Two checks guard this rule. A test replays recorded journals (`etcd-adapter/replica/tests/mvcc/recorded.rs`), and an
 //! adapter that replays its journal compares its state hashes with those in the journal's status reports.
 
 pub mod checkpoint;

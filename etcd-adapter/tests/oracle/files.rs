@@ -8,9 +8,9 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd_adapter::adapter::Adapter;
-use etcd_adapter::config::Config;
 use etcd_file::{Reader, Tail, Unreadable};
+use etcd_replica::config::Config;
+use etcd_server::adapter::Adapter;
 use etcd_state::command::{self, EntryBody, Hello};
 use etcd_state::mvcc::{At, HashKv, Restore, Row, State, ValueLost, Values, apply};
 use hyper_util::rt::TokioIo;

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
 
-use etcd_adapter::adapter::Adapter;
-use etcd_adapter::config::Config;
+use etcd_replica::config::Config;
+use etcd_server::adapter::Adapter;
 
 use crate::{peer, skipped};
 

@@ -18,14 +18,10 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use etcd_adapter::api::status::{ALL, Known};
+use etcd_server::api::status::{ALL, Known};
 
-/// The program `etcd-adapter`. It belongs to another package, so cargo does not name it, and does not build it for
-/// these tests.
 fn program() -> PathBuf {
-    let path = std::env::current_exe().unwrap().ancestors().nth(2).unwrap().join("etcd-adapter");
-    assert!(path.is_file(), "there is no {}: build it first (cargo build --workspace --bins)", path.display());
-    path
+    env!("CARGO_BIN_EXE_etcd-adapter").into()
 }
 
 fn oracle() -> Option<PathBuf> {

@@ -8,8 +8,8 @@ use std::process::{Child, Command};
 use std::sync::Mutex;
 use std::time::Duration;
 
-use etcd_adapter::adapter::Adapter;
-use etcd_adapter::config::Config;
+use etcd_replica::config::Config;
+use etcd_server::adapter::Adapter;
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::{PutRequest, RangeRequest};
 use tokio::time::{Instant, sleep, timeout};

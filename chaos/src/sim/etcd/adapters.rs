@@ -226,7 +226,7 @@ impl Adapters {
             self.history.violated(reason);
         }
         let description = self.journal.describe().await?;
-        let cluster = etcd_adapter::replica::boot::cluster_id(&description);
+        let cluster = etcd_replica::boot::cluster_id(&description);
         let checkpoints: Vec<_> = self.history.checkpoints().into_keys().collect();
         let reference = Reference::of(cluster, &self.readers.entries(), &checkpoints)?;
         match finished {

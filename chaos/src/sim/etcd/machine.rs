@@ -8,13 +8,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcd_adapter::adapter::Adapter;
-use etcd_adapter::config::{Config, OwnNode, Url};
-use etcd_adapter::front::listen::ClientListener;
-use etcd_adapter::replica::apply::{Fatal, SharedApplyStatus};
-use etcd_adapter::replica::boot::Replaced;
-use etcd_adapter::replica::env::{DataDirectory, Drive, Env, InMemory, Random, WallClock};
-use etcd_adapter::replica::store::Store;
+use etcd_replica::apply::{Fatal, SharedApplyStatus};
+use etcd_replica::boot::Replaced;
+use etcd_replica::config::{Config, OwnNode, Url};
+use etcd_replica::env::{DataDirectory, Drive, Env, InMemory, Random, WallClock};
+use etcd_replica::store::Store;
+use etcd_server::adapter::Adapter;
+use etcd_server::front::listen::ClientListener;
 use etcd_state::mvcc::At;
 use journal_client::Journal;
 use journal_client::transport::Io;

@@ -1,7 +1,7 @@
 //! Adapters in the simulation. The production adapter code runs against the simulated nodes, and clients call it over
 //! gRPC.
 //!
-//! The differences from production are injected through [`etcd_adapter::replica::env`]: connections cross the simulated
+//! The differences from production are injected through [`etcd_replica::env`]: connections cross the simulated
 //! network, the store is an ordered map that outlives the process (like files on tmpfs), and tasks replace threads. All
 //! answers to clients are recorded ([`history`]) and checked at the end against a state machine that replays the
 //! journal from its beginning ([`reference`], [`checker`]).

@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use etcd_adapter::replica::checkpoint::note::Note;
-use etcd_adapter::replica::lease_clock::GRACE;
+use etcd_replica::checkpoint::note::Note;
+use etcd_replica::lease_clock::GRACE;
 use etcd_state::checkpoint::Manifest;
 use etcd_state::command::{self, Command};
 use futures::StreamExt;

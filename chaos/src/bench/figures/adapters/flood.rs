@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use etcd_adapter::replica::partitions::TABLE_KEY;
+use etcd_replica::partitions::TABLE_KEY;
 use proto::etcd::PutRequest;
 use proto::etcd::kv_client::KvClient;
 

@@ -20,7 +20,7 @@ mod zones;
 pub use scene::closed_loop;
 pub use tool::tool_puts;
 
-use etcd_adapter::replica::partitions::TIERS;
+use etcd_replica::partitions::TIERS;
 
 use super::{Plan, Table};
 use scene::{ADAPTERS, side, wanted};

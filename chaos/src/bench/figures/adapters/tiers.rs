@@ -3,7 +3,7 @@
 use std::process::Stdio;
 
 use anyhow::{Context, ensure};
-use etcd_adapter::replica::partitions::Tier;
+use etcd_replica::partitions::Tier;
 use local_cluster::{Cluster, Options, sibling_program, tempdir_in_memory};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;

@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use etcd_adapter::config::FORGET_AFTER;
-use etcd_adapter::replica::partitions::KUBERNETES_KEY;
+use etcd_replica::config::FORGET_AFTER;
+use etcd_replica::partitions::KUBERNETES_KEY;
 use journal_client::Journal;
 use proto::etcd::{CompactionRequest, PutRequest, RangeRequest};
 use tokio::time::{Instant, sleep, sleep_until};

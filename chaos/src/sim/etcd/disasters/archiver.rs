@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use etcd_archive::copy::Copier;
-use etcd_archive::moment::Moment;
-use etcd_archive::rehearsal::verify;
-use etcd_archive::restore::choose;
-use etcd_archive::store::{Archive, Timeline};
+use etcd_recovery::archive::copy::Copier;
+use etcd_recovery::archive::moment::Moment;
+use etcd_recovery::archive::store::{Archive, Timeline};
+use etcd_recovery::rehearsal::verify;
+use etcd_recovery::restore::choose;
 use etcd_state::command::{self, Command, Put};
 use journal_client::{Run, TailEntry};
 use proto::Position;

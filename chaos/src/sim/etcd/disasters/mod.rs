@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use bytes::Bytes;
-use etcd_adapter::replica::env::{DataDirectory, InMemory, WallClock};
+use etcd_replica::env::{DataDirectory, InMemory, WallClock};
 use etcd_state::mvcc::{At, Revision};
 use journal_client::{Description, Journal, TrimPolicy};
 use proto::JournalName;

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
-use etcd_adapter::replica::boot::find;
-use etcd_adapter::replica::env::DataDirectory;
-use etcd_archive::moment::Moment;
+use etcd_recovery::archive::moment::Moment;
+use etcd_replica::boot::find;
+use etcd_replica::env::DataDirectory;
 use journal_client::{Description, FillingKind, Journal, JournalIdentity};
 use tokio::time::{Instant, sleep, timeout};
 

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
-use etcd_archive::rebuild::{self, Report};
+use etcd_recovery::rebuild::{self, Report};
 use journal_client::JournalIdentity;
 use parking_lot::Mutex;
 use proto::Position;

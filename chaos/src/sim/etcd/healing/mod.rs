@@ -20,11 +20,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use etcd_adapter::replica::env::WallClock;
-use etcd_archive::blocked::Cause;
-use etcd_archive::moment::Moment;
-use etcd_archive::restore::choose;
-use etcd_archive::store::Archive;
+use etcd_recovery::archive::moment::Moment;
+use etcd_recovery::archive::store::Archive;
+use etcd_recovery::blocked::Cause;
+use etcd_recovery::restore::choose;
+use etcd_replica::env::WallClock;
 use journal_client::{Change, TrimPolicy};
 use proto::JournalName;
 use rand::Rng;

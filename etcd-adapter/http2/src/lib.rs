@@ -1,0 +1,86 @@
+//! The adapter's HTTP/2 server, and the [`memory`] budget that it charges. This crate owns frames, streams and flow
+//! control. It may not know etcd's messages, the journal, or the adapter's settings.
+//!
+//! Each connection has one task, which reads the input, runs the calls, and sends all finished responses in one write.
+//!
+//! [`frame`], [`hpack`] and `huffman` implement the wire format. [`session`] implements the protocol: it consumes input
+//! bytes, starts and polls calls, and produces output bytes. It does no I/O and reads the clock only to enforce limits.
+//! [`connection`] gives the session a socket, timers and the signal to drain. The meaning of requests is left to
+//! [`Handler`].
+//!
+//! Whatever a client sends, nothing here panics, and no stream blocks another one. Flow control, backpressure and rate
+//! limits keep every buffer bounded: see the constants of [`session`].
+
+pub mod connection;
+pub mod frame;
+pub mod fuzz;
+mod head;
+pub mod hpack;
+mod huffman;
+mod inbox;
+pub mod memory;
+mod outgoing;
+mod send;
+pub mod session;
+mod streams;
+#[cfg(test)]
+mod tests;
+mod wakes;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use http::{Request, Response};
+use tonic::Status;
+use tonic::body::Body;
+
+use crate::memory::ResponseMemory;
+pub use head::Fields;
+pub use inbox::RequestBody;
+
+/// A response of one message, and the memory that it holds until it is sent.
+pub struct Answer {
+    pub message: Bytes,
+    pub held: Option<ResponseMemory>,
+}
+
+impl From<Bytes> for Answer {
+    fn from(message: Bytes) -> Answer {
+        Answer { message, held: None }
+    }
+}
+
+/// Set this as the `source` of a call's `Status` to mark that the call has had no effect and never will. The stream of
+/// such a call is reset with REFUSED_STREAM, which makes clients retry.
+#[derive(Debug, thiserror::Error)]
+#[error("nothing was done")]
+pub struct Untouched;
+
+fn is_untouched(status: &Status) -> bool {
+    std::error::Error::source(status).is_some_and(|source| source.is::<Untouched>())
+}
+
+/// Answers the requests of a connection. Implemented by the services and, in tests, by an echo.
+pub trait Handler: Send + Unpin + 'static {
+    /// Identifies which unary gRPC call a request asks for. [`Handler::unary`] derives it from the headers.
+    type Call: Clone + Send + Sync + Unpin;
+
+    /// Returns the unary call that these headers request. The request then goes to [`Handler::answer`]. If this returns
+    /// `None`, the request goes to [`Handler::serve`] instead.
+    fn unary(&self, headers: &Fields) -> Option<Self::Call>;
+
+    /// The longest message for [`Handler::answer`], in bytes. Longer ones go to [`Handler::serve`], which refuses them.
+    fn message_bytes_max(&self) -> usize;
+
+    /// Bytes of memory that decoding the message takes, in addition to the message itself.
+    fn decoded_bytes(&self, _call: &Self::Call, _message: &[u8]) -> usize {
+        0
+    }
+
+    /// Answers a request message. `message` comes without gRPC's length prefix, whereas the response must include the
+    /// prefix.
+    fn answer(&self, call: Self::Call, message: Bytes) -> BoxFuture<'static, Result<Answer, Status>>;
+
+    /// Answers all other requests. The request carries its [`Charge`](crate::memory::Charge) as an HTTP extension, and
+    /// the handler must charge what it keeps of the body. The response carries its [`ResponseMemory`] in the same way.
+    fn serve(&self, request: Request<RequestBody>) -> BoxFuture<'static, Response<Body>>;
+}

@@ -1,0 +1,141 @@
+//! Time slices for the work of a session, and rate limits for requests that are cheap for a client and costly for the
+//! server.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// Length of a time slice ([`Round`]), after which other connections on the thread get their turn. With a shorter
+/// slice, a brief preemption of the thread could end the slice early, and so split a batch of responses into several
+/// writes.
+const ROUND_MAX: Duration = Duration::from_millis(4);
+/// Maximum number of steps (frames or polls) between two reads of the clock. The gap begins at one step and doubles up
+/// to this maximum, so that a round of slow steps still ends soon after its time is up.
+const CLOCK_STEPS_MAX: usize = 16;
+const SECOND: Duration = Duration::from_secs(1);
+/// Number of consecutive too-early pings that a client may send before it is disconnected.
+const EARLY_MAX: usize = 2;
+
+/// One time slice of a session: the work that it has done since it last yielded to other connections.
+pub(crate) struct Round {
+    began: Instant,
+    /// Steps of work so far.
+    steps: usize,
+    /// The step at which the clock is read next.
+    next_clock_read: usize,
+    time_up: bool,
+}
+
+impl Round {
+    pub(super) fn begin() -> Round {
+        Round { began: Instant::now(), steps: 0, next_clock_read: 1, time_up: false }
+    }
+
+    pub(super) fn began(&self) -> Instant {
+        self.began
+    }
+
+    /// Counts a step: a frame that was received or sent, or a call that was polled.
+    pub(crate) fn count_step(&mut self) {
+        self.steps += 1;
+        if self.steps == self.next_clock_read {
+            self.next_clock_read += self.steps.min(CLOCK_STEPS_MAX);
+            self.time_up = self.began.elapsed() >= ROUND_MAX;
+        }
+    }
+
+    /// Whether the time slice is used up, so that other connections must get their turn.
+    pub(crate) fn is_time_up(&self) -> bool {
+        self.time_up
+    }
+}
+
+/// Rate limiter: counts events per second, with a burst allowance from idle seconds.
+pub(super) struct Rate {
+    times: usize,
+    since: Instant,
+    /// A client may save the allowance of idle seconds for a later burst. This is the most seconds that it can save.
+    saved_max: u64,
+    saved: u64,
+}
+
+impl Rate {
+    pub(super) fn new(saved_max: u64) -> Rate {
+        Rate { times: 0, since: Instant::now(), saved_max, saved: 0 }
+    }
+
+    /// Counts one event. Returns whether the events of this second exceed `times_max` plus the burst allowance.
+    pub(super) fn exceeds(&mut self, times_max: usize) -> bool {
+        let now = Instant::now();
+        let elapsed = now.duration_since(self.since);
+        if elapsed > SECOND {
+            (self.times, self.since) = (0, now);
+            self.saved = (elapsed.as_secs() - 1).min(self.saved_max);
+        }
+        self.times += 1;
+        self.times > times_max * (1 + self.saved as usize)
+    }
+}
+
+/// Rate limit for pings. Some clients measure the round-trip time with a ping each time that they receive something. So
+/// a ping does not count as too early if the server has sent a response since the previous ping.
+pub(crate) struct Pings {
+    /// Shortest allowed interval between two pings.
+    every: Duration,
+    last: Option<Instant>,
+    early: usize,
+    /// Whether any part of a response was sent to the client since its last ping.
+    pub(crate) has_sent: bool,
+}
+
+impl Pings {
+    pub(super) fn new(every: Duration) -> Pings {
+        Pings { every, last: None, early: 0, has_sent: false }
+    }
+
+    pub(super) fn count(&mut self) {
+        let now = Instant::now();
+        let early = !self.has_sent && self.last.is_some_and(|last| now.duration_since(last) < self.every);
+        self.early = if early { self.early + 1 } else { 0 };
+        (self.last, self.has_sent) = (Some(now), false);
+    }
+
+    pub(super) fn are_too_many(&self) -> bool {
+        self.early > EARLY_MAX
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_time_slice_ends_soon_after_a_slow_call() {
+        for quick in [0, 1, 5, 1000] {
+            let mut round = Round::begin();
+            (0..quick).for_each(|_| round.count_step());
+            assert!(!round.is_time_up());
+            tokio::time::advance(ROUND_MAX).await;
+            (0..CLOCK_STEPS_MAX.min(quick + 1)).for_each(|_| round.count_step());
+            assert!(round.is_time_up(), "after {quick} quick steps");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_rate_limit_resets_after_a_second() {
+        let mut rate = Rate::new(0);
+        assert!((0..10).all(|_| !rate.exceeds(10)));
+        assert!(rate.exceeds(10));
+        tokio::time::advance(2 * SECOND).await;
+        assert!(!rate.exceeds(10));
+    }
+
+    /// The allowance is needed because, after a stall, the process reads the calls of several seconds at once.
+    #[tokio::test(start_paused = true)]
+    async fn idle_seconds_give_a_limited_burst_allowance() {
+        let mut rate = Rate::new(3);
+        tokio::time::advance(60 * SECOND).await;
+        assert!((0..40).all(|_| !rate.exceeds(10)));
+        assert!(rate.exceeds(10));
+    }
+}

@@ -1,0 +1,234 @@
+//! The main functions of a member's children.
+//!
+//! The node knows nothing of members. It runs as a node without TLS whose network is replaced: its listener takes the
+//! connections that the supervisor passes, and hands them on only once the peer is admitted. It binds no socket.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::os::fd::AsFd;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use async_trait::async_trait;
+use etcd_replica::apply::Fatal;
+use etcd_replica::config::request_bytes_max;
+use etcd_replica::env::{Env as AdapterEnv, OwnCluster};
+use etcd_replica::process::store_space;
+use etcd_server::front::passed;
+use etcd_server::program;
+use etcd_server::program::{USAGE, adapter_process};
+use etcd_server::supervisor;
+use journal_log::disk::real::RealFs;
+use journal_server::config::{Config, ENTRY_BYTES_CEILING, InitialCluster, SpaceThreshold, SpaceThresholds, Start};
+use journal_server::process::env::{BoxedIo, Env, Listener, Net};
+use journal_server::process::fatal::{self, ExitReason, Failure, FatalError};
+use journal_server::server::Server;
+use rustix::process::{Signal, set_parent_process_death_signal};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::mpsc;
+
+use super::children::{AdapterPlan, Assignment, Role, STOP};
+use super::directory::{Directory, NodePlan, create_dir};
+use super::peers::{Nodes, Peers, TLS};
+use super::settings::Settings;
+use super::switch;
+
+/// Admitted connections that may wait for the node.
+const WAITING_MAX: usize = 64;
+/// Delay after a failed receive, because the process may be temporarily out of file descriptors.
+const PAUSE: Duration = Duration::from_millis(50);
+/// On a disk below this size in bytes, the node's thresholds of free space are shares of the disk, because etcd often
+/// runs on volumes of a few GiB.
+const SMALL_DISK_BYTES: u64 = 10 << 30;
+/// Size of the node's segments in bytes, a quarter of `journal-server`'s. Each new journal and checkpoint first fills a
+/// spare segment with zeros, which takes time in the pause of a switch, and space on a small volume.
+const SEGMENT_BYTES: u64 = 16 << 20;
+
+#[derive(Debug)]
+struct Emptied;
+
+impl std::fmt::Display for Emptied {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("the data directory was emptied while this member ran")
+    }
+}
+
+pub fn main(assignment: &str) -> ExitCode {
+    let read = || {
+        let Assignment { given, role, supervisor } = serde_json::from_str(assignment)?;
+        anyhow::Ok((Settings::of(given)?, role, supervisor))
+    };
+    let (settings, role, supervisor) = match read() {
+        Ok(read) => read,
+        Err(error) => {
+            eprintln!("etcd: {error:#}");
+            return ExitCode::from(USAGE);
+        }
+    };
+    // The name that `top` shows, which would be `exe`.
+    let name = match role {
+        Role::Node(_) => "etcd-node",
+        Role::Adapter(_) => "etcd-adapter",
+        Role::Job(_) => "etcd-switch",
+    };
+    let _ = std::fs::write("/proc/self/comm", name);
+    let mut log = settings.config.log.clone();
+    // openraft logs dozens of warnings a second while another node is down.
+    log.level = format!("openraft=off,{}", log.level);
+    match role {
+        Role::Node(plan) => program::run(log, true, run_node(settings, plan, supervisor), code_of_node),
+        Role::Adapter(plan) => program::run(log, true, run_adapter(settings, plan), code_of_adapter),
+        Role::Job(order) => program::run(log, true, run_job(settings, order, supervisor), |_| ExitCode::FAILURE),
+    }
+}
+
+async fn run_adapter(settings: Settings, plan: AdapterPlan) -> anyhow::Result<()> {
+    let (own, _) = passed::receive(io::stdin()).context("the supervisor is gone")?;
+    let (peers, directory) = (Peers::new(&settings)?, Directory::of(&settings));
+    // `kubeadm reset` empties the directory of a member that still runs, and the next `join` needs it to stay empty.
+    ensure!(directory.member.exists(), Emptied);
+    let nodes = Nodes { peers, own, address: settings.address.clone(), directory: directory.clone() };
+    // A member that was forced into a cluster of its own offers a replacement of the journal at an address that the
+    // others know. They must not follow it, because they may still be a majority, with writes that it lacks.
+    let own_cluster: OwnCluster = Arc::new(move || Some(directory.node_file().ok()??.cluster?.id.to_string()));
+    let own_cluster = settings.journal_endpoints.is_empty().then_some(own_cluster);
+    let env = AdapterEnv { connector: Some(Arc::new(nodes)), own_cluster, ..Default::default() };
+    adapter_process::run(plan.config(&settings), env).await
+}
+
+async fn run_job(settings: Settings, order: serde_json::Value, supervisor: u32) -> anyhow::Result<()> {
+    set_parent_process_death_signal(Some(Signal::KILL))?;
+    ensure!(std::os::unix::process::parent_id() == supervisor, "the supervisor is gone");
+    // If memory runs out, the kernel should end this process, and not the engine or the node.
+    let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
+    switch::work(serde_json::from_value(order)?, &settings).await
+}
+
+async fn run_node(settings: Settings, plan: NodePlan, supervisor: u32) -> anyhow::Result<()> {
+    set_parent_process_death_signal(Some(Signal::KILL))?;
+    ensure!(std::os::unix::process::parent_id() == supervisor, "the supervisor is gone");
+    // Handlers that are never read make this process ignore the signals.
+    let _signals = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?, signal(SignalKind::hangup())?];
+    let mut stop = signal(SignalKind::from_raw(STOP.as_raw()))?;
+    fatal::exit_on_panic();
+    let peers = Peers::new(&settings)?;
+    let env = Env { net: Arc::new(PeerPort(peers.clone())), ..Env::production(Arc::new(RealFs)) };
+    let server = Server::start(node_config(&settings, &plan)?, env, peers, FatalError::with_watchdog()).await?;
+    tracing::info!(node = %server.node_id, address = settings.address, "the node has started");
+    tokio::select! {
+        biased;
+        _ = server.fatal_error().failed() => {}
+        _ = stop.recv() => {}
+    }
+    match server.shutdown().await {
+        ExitReason::Clean => {
+            tracing::info!("the node has stopped");
+            Ok(())
+        }
+        exit => Err(Failure { exit, why: "a fatal error, see above".into() }.into()),
+    }
+}
+
+fn code_of_adapter(error: &anyhow::Error) -> ExitCode {
+    let code = program::code_of(error);
+    let code = if error.is::<Emptied>() { ExitCode::from(supervisor::FOR_GOOD) } else { code };
+    if matches!(error.downcast_ref(), Some(Fatal::Removed)) { ExitCode::from(supervisor::REMOVED) } else { code }
+}
+
+fn code_of_node(error: &anyhow::Error) -> ExitCode {
+    tracing::error!("the node exits with an error: {error:#}");
+    ExitCode::from(error.downcast_ref::<Failure>().map_or(ExitReason::Start, |failure| failure.exit) as u8)
+}
+
+/// Translates etcd's settings into a node's. The lists are set directly, because `journal-server` refuses the even
+/// sizes that etcd allows.
+fn node_config(settings: &Settings, plan: &NodePlan) -> anyhow::Result<Config> {
+    let mut config = Config::load(["node", "--name=node", "--data-dir=."], BTreeMap::new())?;
+    // A node is named after its address, because some tools renumber the names of members. Adapters recognize the
+    // node of a member by such a name.
+    config.name.clone_from(&plan.address);
+    config.advertise.clone_from(&settings.address);
+    config.data_dir = Directory::of(settings).node;
+    // The member list alone decides which nodes vote, as in etcd.
+    config.replace_after = std::time::Duration::ZERO;
+    config.start = if plan.forms_with.is_empty() {
+        Start::Join
+    } else {
+        let members = plan.forms_with.iter().map(|address| (address.clone(), address.clone())).collect();
+        Start::Form(InitialCluster { members, token: plan.token.clone() })
+    };
+    let limits = settings.config.limits;
+    if limits.request_bytes as u64 > request_bytes_max(config.limits.entry_bytes) {
+        (config.limits.entry_bytes, config.limits.inflight_bytes) = (ENTRY_BYTES_CEILING, 2 * ENTRY_BYTES_CEILING);
+    }
+    config.limits.segment_bytes = SEGMENT_BYTES.max(2 * config.limits.entry_bytes);
+    // Operators raise etcd's election timeout for slow disks or long distances.
+    if limits.election_timeout > config.raft.election_max {
+        (config.raft.election_min, config.raft.election_max) = (limits.election_timeout / 2, limits.election_timeout);
+    }
+    let space = create_dir(&config.data_dir).and_then(|()| store_space::measure(&config.data_dir));
+    if space.with_context(|| format!("cannot use {}", config.data_dir.display()))?.total < SMALL_DISK_BYTES {
+        let [low, urgent, reserve, floor] = [10.0, 7.5, 5.0, 1.25].map(SpaceThreshold::Percent);
+        config.space = SpaceThresholds { low, urgent, reserve, floor };
+    }
+    Ok(config)
+}
+
+/// The node's network: the queue of connections that this process has as its standard input.
+struct PeerPort(Arc<Peers>);
+
+impl std::fmt::Debug for PeerPort {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("PeerPort")
+    }
+}
+
+#[async_trait]
+impl Net for PeerPort {
+    async fn listen(&self, address: SocketAddr) -> io::Result<Box<dyn Listener>> {
+        let queue = passed::Receiver::new(io::stdin().as_fd().try_clone_to_owned()?)?;
+        let (sender, connections) = mpsc::channel(WAITING_MAX);
+        tokio::spawn(admit(queue, self.0.clone(), sender));
+        Ok(Box::new(Admitted { connections, address }))
+    }
+
+    async fn connect(&self, address: &str) -> io::Result<BoxedIo> {
+        Ok(Box::new(journal_client::Connector::connect(&*self.0, address).await?))
+    }
+}
+
+async fn admit(queue: passed::Receiver, peers: Arc<Peers>, admitted: mpsc::Sender<(BoxedIo, SocketAddr)>) {
+    loop {
+        let Ok((stream, tag)) = queue.next().await else {
+            tokio::time::sleep(PAUSE).await;
+            continue;
+        };
+        let (peers, admitted) = (peers.clone(), admitted.clone());
+        tokio::spawn(async move {
+            let address = SocketAddr::new(stream.address().unwrap_or(Ipv4Addr::LOCALHOST.into()), 0);
+            if let Ok(io) = peers.admit(stream, tag == TLS).await {
+                // The connection is closed if the node has stopped, or accepts no more.
+                let _ = admitted.try_send((Box::new(io), address));
+            }
+        });
+    }
+}
+
+struct Admitted {
+    connections: mpsc::Receiver<(BoxedIo, SocketAddr)>,
+    address: SocketAddr,
+}
+
+#[async_trait]
+impl Listener for Admitted {
+    async fn accept(&mut self) -> io::Result<(BoxedIo, SocketAddr)> {
+        self.connections.recv().await.ok_or_else(|| io::ErrorKind::BrokenPipe.into())
+    }
+
+    fn local_address(&self) -> io::Result<SocketAddr> {
+        Ok(self.address)
+    }
+}

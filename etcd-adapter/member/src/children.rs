@@ -1,0 +1,305 @@
+//! The two children of a member that runs on the journal: how they are started, and the handles that the supervisor
+//! keeps. They are processes and not threads, because a node exits when its disk hangs, and an adapter is killed when it
+//! is stuck, and each must leave the other running.
+//!
+//! Both ignore SIGTERM, which systemd sends to all processes of a unit, because the adapter must stop before the node.
+//! The kernel kills both when the supervisor dies.
+
+use std::io;
+use std::process::{ExitStatus, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow};
+use etcd_replica::config::{self, Config, OwnNode, Source};
+use etcd_server::supervisor::{self, AdapterExited, Launch, MemberHooks, MemberLaunch};
+use journal_server::process::fatal::ExitReason;
+use parking_lot::Mutex;
+use proto::{NodeId, Trouble};
+use rustix::process::{Pid, Signal, kill_process};
+use serde::{Deserialize, Serialize};
+use tokio::process::Command;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::directory::NodePlan;
+use super::ports::Ports;
+use super::settings::{Given, Settings};
+
+/// The variable in which a child gets its [`Assignment`], as JSON.
+pub const ASSIGNMENT: &str = "MEMBER_CHILD";
+/// The signal that stops the node.
+pub const STOP: Signal = Signal::USR1;
+
+/// How long the node may take to stop before it is killed. This is longer than the node's own limit.
+const STOP_MAX: Duration = Duration::from_secs(12);
+/// Bounds of the backoff between two starts of the node. A node that ran for the upper bound counts as having started.
+const PAUSE_MIN: Duration = Duration::from_millis(100);
+const PAUSE_MAX: Duration = Duration::from_secs(10);
+/// Starts in a row at which the node may refuse its settings or its directory before the member exits. One refusal is
+/// not enough, because the node of a killed supervisor may hold the directory's lock for a moment.
+const REFUSALS_MAX: u32 = 4;
+/// jemalloc's settings for the node, as in `journal-server`: return freed memory to the system even while idle.
+const NODE_ALLOCATOR: &str = "background_thread:true,dirty_decay_ms:1000,muzzy_decay_ms:0";
+
+/// Everything that a child needs to know.
+#[derive(Serialize, Deserialize)]
+pub struct Assignment {
+    pub given: Given,
+    pub role: Role,
+    /// The supervisor's process id.
+    pub supervisor: u32,
+}
+
+#[derive(Serialize, Deserialize)]
+pub enum Role {
+    Node(NodePlan),
+    Adapter(AdapterPlan),
+    /// A step of a switch.
+    Job(serde_json::Value),
+}
+
+/// How a member's adapter starts.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct AdapterPlan {
+    /// Addresses of nodes, with the member's own first.
+    pub endpoints: Vec<String>,
+    /// The id of the member's node, if it has one.
+    pub node_id: Option<u64>,
+    /// Peer URLs of other members, for a failover before the journal has been read.
+    pub peers: Vec<String>,
+    /// The adapter must not begin an empty cluster.
+    pub joins_existing: bool,
+}
+
+impl AdapterPlan {
+    /// The adapter's configuration.
+    pub fn config(&self, settings: &Settings) -> Config {
+        let mut config = settings.config.clone();
+        config.joins_existing = self.joins_existing;
+        let is_retiring = !settings.journal_endpoints.is_empty();
+        config.node = self.node_id.map(|id| OwnNode { id: NodeId(id), is_retiring });
+        config.peers.known = self.peers.iter().filter_map(|url| config::url(url).ok()).collect();
+        if let Source::Cluster(journal) = &mut config.source {
+            journal.endpoints.clone_from(&self.endpoints);
+        }
+        config
+    }
+}
+
+/// Makes the commands that start a child. They run the supervisor's own file, even if it was replaced on disk, because
+/// the replacement may be stock etcd.
+pub fn commands(settings: &Settings, role: Role) -> io::Result<impl Fn() -> Command + Send + Sync + use<>> {
+    let assignment = Assignment { given: settings.given.clone(), role, supervisor: std::process::id() };
+    let assignment = serde_json::to_string(&assignment)?;
+    Ok(move || {
+        let mut command = Command::new("/proc/self/exe");
+        command.arg0("etcd").env(ASSIGNMENT, &assignment).env_remove("NOTIFY_SOCKET").kill_on_drop(true);
+        command
+    })
+}
+
+/// The task that keeps one child running.
+struct Running {
+    stop: mpsc::Sender<()>,
+    /// Cancelled when the task has ended.
+    ended: CancellationToken,
+    _task: AbortOnDropHandle<()>,
+}
+
+/// What the handles of both children have in common.
+#[derive(Default)]
+struct Handle {
+    running: Mutex<Option<Running>>,
+    /// Why the task has given up.
+    failure: watch::Sender<Option<String>>,
+}
+
+impl Handle {
+    /// Starts the task, unless it runs. `task` gets the queue on which the request to stop arrives.
+    fn start<F>(&self, task: impl FnOnce(mpsc::Receiver<()>) -> F)
+    where
+        F: Future<Output = anyhow::Result<()>> + Send + 'static,
+    {
+        let mut running = self.running.lock();
+        if running.as_ref().is_some_and(|running| !running.ended.is_cancelled()) {
+            return;
+        }
+        self.failure.send_replace(None);
+        let ((stop, stops), ended) = (mpsc::channel(1), CancellationToken::new());
+        let (task, failure, guard) = (task(stops), self.failure.clone(), ended.clone().drop_guard());
+        let task = tokio::spawn(async move {
+            failure.send_replace(task.await.err().map(|error| format!("{error:#}")));
+            drop(guard);
+        });
+        *running = Some(Running { stop, ended, _task: AbortOnDropHandle::new(task) });
+    }
+
+    async fn stop(&self) {
+        let running = self.running.lock().as_ref().map(|running| (running.stop.clone(), running.ended.clone()));
+        if let Some((stop, ended)) = running {
+            // An error means that the task has ended, or has a request already.
+            let _ = stop.try_send(());
+            ended.cancelled().await;
+        }
+        self.failure.send_replace(None);
+    }
+
+    async fn failed(&self) -> anyhow::Error {
+        let mut failure = self.failure.subscribe();
+        let why = failure.wait_for(Option::is_some).await.ok().and_then(|why| why.clone());
+        anyhow!(why.unwrap_or_default())
+    }
+}
+
+/// The member's node.
+pub struct Node {
+    settings: Arc<Settings>,
+    ports: Arc<Ports>,
+    handle: Handle,
+}
+
+impl Node {
+    pub fn new(settings: Arc<Settings>, ports: Arc<Ports>) -> Node {
+        Node { settings, ports, handle: Handle::default() }
+    }
+
+    /// Starts the node, and restarts it whenever it exits. Does nothing if it runs.
+    pub fn start(&self, plan: &NodePlan) -> io::Result<()> {
+        let command = commands(&self.settings, Role::Node(plan.clone()))?;
+        // Connections wait for the node from now on.
+        self.ports.node_runs.send_replace(true);
+        self.handle.start(|stops| keep_node(command, self.ports.clone(), stops));
+        Ok(())
+    }
+
+    /// Stops the node gracefully, and waits for its end.
+    pub async fn stop(&self) {
+        self.handle.stop().await;
+    }
+
+    /// Waits until the node has failed in a way that needs an operator.
+    pub async fn failed(&self) -> anyhow::Error {
+        self.handle.failed().await
+    }
+}
+
+async fn keep_node(
+    command: impl Fn() -> Command,
+    ports: Arc<Ports>,
+    mut stops: mpsc::Receiver<()>,
+) -> anyhow::Result<()> {
+    let (mut pause, mut refusals) = (PAUSE_MIN, 0);
+    loop {
+        let began = Instant::now();
+        ports.node_runs.send_replace(true);
+        let ended = run_node(command(), &ports, &mut stops).await;
+        ports.node_runs.send_replace(false);
+        let Some(ended) = ended.transpose() else { return Ok(()) };
+        if began.elapsed() >= PAUSE_MAX {
+            (pause, refusals) = (PAUSE_MIN, 0);
+        }
+        let code = ended.as_ref().ok().and_then(ExitStatus::code);
+        let is_refusal = [ExitReason::Config, ExitReason::DataDir].iter().any(|exit| code == Some(*exit as i32));
+        let why = ended.map_or_else(|error| error.to_string(), |status| status.to_string());
+        refusals = if is_refusal { refusals + 1 } else { 0 };
+        anyhow::ensure!(refusals < REFUSALS_MAX, "the node cannot start ({why}): see its error above");
+        tracing::error!(trouble = %Trouble::RESTARTS, again_in_ms = pause.as_millis(), "the node is started again: {why}");
+        if timeout(pause, stops.recv()).await.is_ok() {
+            return Ok(());
+        }
+        pause = (pause * 2).min(PAUSE_MAX);
+    }
+}
+
+/// Runs one node process. Returns `None` if it was asked to stop.
+async fn run_node(
+    mut command: Command,
+    ports: &Ports,
+    stops: &mut mpsc::Receiver<()>,
+) -> io::Result<Option<ExitStatus>> {
+    command.arg("node").env("_RJEM_MALLOC_CONF", NODE_ALLOCATOR).stdin(Stdio::from(ports.of_node.try_clone()?));
+    let mut process = command.spawn()?;
+    tokio::select! {
+        biased;
+        _ = stops.recv() => {}
+        status = process.wait() => return status.map(Some),
+    }
+    if let Some(id) = process.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)) {
+        // An error means that the process has ended by itself.
+        let _ = kill_process(id, STOP);
+    }
+    if timeout(STOP_MAX, process.wait()).await.is_err() {
+        tracing::warn!("the node does not end within {STOP_MAX:?}, and is killed");
+        let _ = process.start_kill();
+        // Do not wait for the process, because one that hangs in the kernel may never end.
+        sleep(PAUSE_MIN).await;
+    }
+    Ok(None)
+}
+
+/// The member's adapter, with the supervisor's failover.
+pub struct Adapter {
+    settings: Arc<Settings>,
+    ports: Arc<Ports>,
+    notes: watch::Receiver<String>,
+    /// Whether authentication is enabled, as the adapter last reported.
+    pub has_users: watch::Sender<bool>,
+    /// Stops the whole member.
+    stop_member: CancellationToken,
+    handle: Handle,
+}
+
+impl Adapter {
+    pub fn new(
+        settings: Arc<Settings>,
+        ports: Arc<Ports>,
+        notes: watch::Receiver<String>,
+        stop_member: CancellationToken,
+    ) -> Adapter {
+        Adapter { settings, ports, notes, has_users: watch::Sender::new(false), stop_member, handle: Handle::default() }
+    }
+
+    /// Starts the adapter, which accepts clients and tunnels as soon as it can, and restarts it as any supervisor does.
+    /// Does nothing if it runs.
+    pub fn start(&self, plan: &AdapterPlan) -> io::Result<()> {
+        let ports = self.ports.clone();
+        let command = Box::new(commands(&self.settings, Role::Adapter(plan.clone()))?);
+        let launch = Launch::of_member(MemberLaunch { command, node: ports.to_node.try_clone()? });
+        let listeners = [&ports.clients[..], &ports.metrics[..], &ports.tunnels[..]].concat();
+        let (is_ready, has_users) = (ports.adapter_serves.clone(), self.has_users.clone());
+        let (config, hooks) =
+            (plan.config(&self.settings), MemberHooks { notes: self.notes.clone(), is_ready, has_users });
+        let stop_member = self.stop_member.clone();
+        self.handle.start(|stops| async move {
+            let ended = supervisor::run_in_member(config, launch, listeners, stops, hooks).await;
+            let has_served = ports.adapter_serves.send_replace(false);
+            let exited = ended.as_ref().err().and_then(|error| error.downcast_ref::<AdapterExited>());
+            // As in etcd, a member that is removed while it runs exits with 0, so that systemd leaves it stopped.
+            if has_served && exited.is_some_and(|exited| exited.0.code() == Some(supervisor::REMOVED.into())) {
+                stop_member.cancel();
+                return Ok(());
+            }
+            ended.context("the adapter cannot run")
+        });
+        Ok(())
+    }
+
+    /// Waits until the adapter has accepted clients since it was started.
+    pub async fn ready(&self) {
+        // This cannot fail, because the ports hold the sender.
+        let _ = self.ports.adapter_serves.subscribe().wait_for(|serves| *serves).await;
+    }
+
+    /// Stops the adapter gracefully, and waits for its end. New clients then wait in the accept queue.
+    pub async fn stop(&self) {
+        self.handle.stop().await;
+    }
+
+    /// Waits until the adapter has failed in a way that needs an operator.
+    pub async fn failed(&self) -> anyhow::Error {
+        self.handle.failed().await
+    }
+}

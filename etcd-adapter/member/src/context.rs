@@ -1,0 +1,113 @@
+//! The parts of a member's supervisor that outlive its engines.
+
+use std::fs::File;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use anyhow::Context;
+use etcd_replica::config::{Reach, Source, Url};
+use etcd_server::front::self_signed;
+use journal_client::Cluster;
+use parking_lot::Mutex;
+use proto::JournalName;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use super::children::{Adapter, Node};
+use super::directory::Directory;
+use super::peers::{Nodes, Peers};
+use super::ports::Ports;
+use super::settings::{Engine, Settings};
+
+pub struct Member {
+    pub settings: Arc<Settings>,
+    /// The path under which this program was started. Symbolic links are not resolved.
+    pub program: PathBuf,
+    pub directory: Directory,
+    pub peers: Arc<Peers>,
+    pub ports: Arc<Ports>,
+    pub node: Node,
+    pub adapter: Adapter,
+    /// Cancelled when the member must stop. An engine then returns soon, and leaves node and adapter to its caller.
+    pub stop: CancellationToken,
+    /// Cancelled when an engine has served for the first time.
+    pub was_ready: CancellationToken,
+    /// The lines that `/readyz?verbose` shows.
+    pub notes: watch::Sender<String>,
+    /// The engine, and what a switch waits for.
+    status: Mutex<(Option<Engine>, String)>,
+    _lock: File,
+}
+
+impl Member {
+    /// Locks the directory, and binds the listeners.
+    pub async fn open(settings: Settings, program: PathBuf) -> anyhow::Result<Arc<Member>> {
+        let (directory, settings) = (Directory::of(&settings), Arc::new(settings));
+        let _lock = directory.lock()?;
+        self_signed::ensure(&settings.config)?;
+        let peers = Peers::new(&settings)?;
+        let ports = Ports::open(&settings, peers.clone()).await?;
+        let is_open = |url: &&Url| !settings.config.peers.authenticates(url);
+        for url in settings.listen_peer.iter().filter(is_open).filter(|url| url.reach() == Reach::Network) {
+            tracing::warn!(
+                url = url.text.as_str(),
+                "the peer port is as open as etcd's: a program that reaches it can read and change all data"
+            );
+        }
+        let (notes, stop) = (watch::Sender::new(String::new()), CancellationToken::new());
+        Ok(Arc::new(Member {
+            node: Node::new(settings.clone(), ports.clone()),
+            adapter: Adapter::new(settings.clone(), ports.clone(), notes.subscribe(), stop.clone()),
+            stop,
+            was_ready: CancellationToken::new(),
+            status: Mutex::default(),
+            settings,
+            program,
+            directory,
+            peers,
+            ports,
+            notes,
+            _lock,
+        }))
+    }
+
+    /// A client of the nodes at these addresses. The member's own node has the address `settings.address`.
+    pub fn cluster(&self, endpoints: Vec<String>) -> anyhow::Result<Cluster> {
+        let (peers, own) = (self.peers.clone(), self.ports.to_node.try_clone()?);
+        let nodes = Nodes { peers, own, address: self.settings.address.clone(), directory: self.directory.clone() };
+        Cluster::new(endpoints, Arc::new(nodes), Default::default()).context("a node's address cannot be used")
+    }
+
+    /// The name of the adapters' journal.
+    pub fn journal_name(&self) -> anyhow::Result<JournalName> {
+        match &self.settings.config.source {
+            Source::Cluster(journal) => Ok(journal.name.clone()),
+            Source::Ephemeral => anyhow::bail!("a member has no ephemeral journal"),
+        }
+    }
+
+    /// Says in the log and in `/readyz?verbose` which engine runs from now on.
+    pub fn set_engine(&self, engine: Engine) {
+        if self.status.lock().0.replace(engine) != Some(engine) {
+            tracing::info!(%engine, "this member runs on the engine {engine}");
+        }
+        self.show();
+    }
+
+    /// Says in the log and in `/readyz?verbose` what a switch waits for. An empty text says nothing.
+    pub fn set_switch_status(&self, text: &str) {
+        if std::mem::replace(&mut self.status.lock().1, text.to_owned()) != text && !text.is_empty() {
+            tracing::info!("switch: {text}");
+        }
+        self.show();
+    }
+
+    fn show(&self) {
+        let (engine, switch) = self.status.lock().clone();
+        let mut notes = engine.map(|engine| format!("[+]engine {engine}\n")).unwrap_or_default();
+        if !switch.is_empty() {
+            notes.push_str(&format!("[+]switch {switch}\n"));
+        }
+        self.notes.send_replace(notes);
+    }
+}

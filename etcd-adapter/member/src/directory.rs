@@ -1,0 +1,382 @@
+//! A member's data directory: its layout, its lock, its state, and the fence.
+//!
+//! All files are below `member/`, because operators and kubeadm wipe, copy and replace that directory:
+//!
+//! ```text
+//! member/snap            the fence: a regular file where etcd needs a directory, so that stock etcd exits
+//! member/member.json     the record: how this member came to its journal
+//! member/journal/        the node's data directory (WAL-DIR/journal with --wal-dir)
+//! member/adapter/        the adapter's store (or ETCD_STORE_DIR)
+//! member/snap.etcd/      etcd's `snap` directory, while the fence has its place
+//! member/etcd-before/    etcd's files after a switch, as a data directory of their own
+//! ```
+//!
+//! All functions block, and every change is durable when its function returns.
+
+use std::fs::{self, DirBuilder, File, TryLockError};
+use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use journal_log::disk::real::RealFs;
+use journal_server::identity::{NodeFile, NodeFileError};
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::settings::Settings;
+
+const FENCE: &str = "snap";
+/// etcd's `snap` directory while the fence is set.
+pub const ETCD_SNAP: &str = "snap.etcd";
+const RECORD: &str = "member.json";
+
+const FENCE_TEXT: &str = "\
+This member keeps its data in a journal, which stock etcd cannot read. This file has the place of etcd's directory
+`snap`, so that stock etcd exits here, instead of serving an empty or outdated cluster. Do not delete it.
+To go back to stock etcd, run the program that wrote this file on all members, with ETCD_ENGINE=etcd.
+";
+
+/// How often the lock is tried, because the previous process may be about to exit.
+const LOCK_TRIES: u32 = 30;
+const LOCK_RETRY_EVERY: Duration = Duration::from_millis(100);
+
+/// What a directory holds.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum State {
+    Empty,
+    /// The files of a stock etcd member.
+    Etcd,
+    /// The fence without a record: a switch to the journal was interrupted, and may have been decided either way.
+    Fenced,
+    /// The member belongs to a journal, or is about to form one. The fence may be missing.
+    Journal(Record),
+}
+
+/// How a member came to its journal. Writing the record commits the directory to the journal.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Record {
+    pub origin: Origin,
+    /// `None` for a member without a node.
+    pub node: Option<NodePlan>,
+    /// The node's id, once the member relies on that node. Another id, or none, then means that data is lost.
+    pub node_id: Option<u64>,
+    /// The peer URLs of the other members at the beginning.
+    pub peers: Vec<String>,
+    /// The last start had `--force-new-cluster`, so the flag must not act again.
+    pub was_forced: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Origin {
+    /// The member forms a new cluster. Only in this state may it create the journal.
+    Forming,
+    Formed,
+    /// The member came to a cluster that existed: by joining it, or by a switch.
+    Joined,
+    /// `--force-new-cluster` is under way. The old node's directory is kept under this name, beside the new one.
+    Forcing(String),
+}
+
+/// How a member's node starts.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodePlan {
+    /// The node's first address (`host:port`), after which it is named.
+    pub address: String,
+    /// The addresses of all nodes that form the cluster, with this one. If empty, the node waits until it is added.
+    pub forms_with: Vec<String>,
+    /// Only nodes with the same token form a cluster.
+    pub token: String,
+}
+
+impl Record {
+    pub fn new(origin: Origin, node: Option<NodePlan>, peers: Vec<String>) -> Record {
+        Record { origin, node, node_id: None, peers, was_forced: false }
+    }
+}
+
+/// The paths of a data directory.
+#[derive(Debug, Clone)]
+pub struct Directory {
+    /// `--data-dir`.
+    pub root: PathBuf,
+    pub member: PathBuf,
+    /// etcd's write-ahead log: `--wal-dir`, or `member/wal`.
+    pub wal: PathBuf,
+    /// The node's data directory.
+    pub node: PathBuf,
+}
+
+impl Directory {
+    pub fn of(settings: &Settings) -> Directory {
+        let member = settings.data_dir.join("member");
+        Directory {
+            root: settings.data_dir.clone(),
+            wal: settings.wal_dir.clone().unwrap_or_else(|| member.join("wal")),
+            node: settings.wal_dir.as_ref().unwrap_or(&member).join("journal"),
+            member,
+        }
+    }
+
+    /// Creates the directory if needed, and locks it until the returned file is closed. The lock is on the directory
+    /// itself, so it leaves no file, and outlasts a replacement of `member/`.
+    pub fn lock(&self) -> anyhow::Result<File> {
+        let unusable = || format!("cannot use the data directory {}", self.root.display());
+        let file = create_dir(&self.root).and_then(|()| File::open(&self.root)).with_context(unusable)?;
+        for _ in 0..LOCK_TRIES {
+            match file.try_lock() {
+                Ok(()) => return Ok(file),
+                Err(TryLockError::WouldBlock) => std::thread::sleep(LOCK_RETRY_EVERY),
+                Err(TryLockError::Error(error)) => return Err(error).with_context(unusable),
+            }
+        }
+        bail!("another process uses the data directory {}: two members must not share one", self.root.display())
+    }
+
+    /// Finds out what the directory holds. Fails if it holds two histories.
+    pub fn state(&self) -> anyhow::Result<State> {
+        let is_fenced = self.is_fenced();
+        let has_etcd = !is_fenced && (self.member.join("snap/db").exists() || !self.wal_files()?.is_empty());
+        Ok(match self.read::<Record>(RECORD)? {
+            Some(_) if has_etcd => bail!(
+                "{} holds both etcd's data and a journal that replaced it: move one away (etcd's are member/snap and \
+                 the *.wal files in {}). Nothing was changed",
+                self.root.display(),
+                self.wal.display()
+            ),
+            Some(record) => State::Journal(record),
+            None if is_fenced => State::Fenced,
+            None if has_etcd => State::Etcd,
+            None => State::Empty,
+        })
+    }
+
+    pub fn keep_record(&self, record: &Record) -> anyhow::Result<()> {
+        self.write(RECORD, record)
+    }
+
+    pub fn remove_record(&self) -> anyhow::Result<()> {
+        self.remove(RECORD)
+    }
+
+    /// Reads the JSON file `member/NAME`. `None` if there is no such file.
+    pub fn read<T: DeserializeOwned>(&self, name: &str) -> anyhow::Result<Option<T>> {
+        let path = self.member.join(name);
+        let read = match fs::read(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            read => read.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)),
+        };
+        read.map(Some).with_context(|| format!("cannot read {}", path.display()))
+    }
+
+    /// Replaces the JSON file `member/NAME` atomically.
+    pub fn write(&self, name: &str, value: &impl Serialize) -> anyhow::Result<()> {
+        self.write_text(name, &(serde_json::to_string_pretty(value)? + "\n"))
+    }
+
+    /// Replaces the file `member/NAME` atomically.
+    pub fn write_text(&self, name: &str, text: &str) -> anyhow::Result<()> {
+        let (path, new) = (self.member.join(name), self.member.join(format!("{name}.new")));
+        let written = || {
+            create_dir(&self.member)?;
+            let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
+            file.write_all(text.as_bytes())?;
+            file.sync_all()?;
+            rename(&new, &path)
+        };
+        written().with_context(|| format!("cannot write {}", path.display()))
+    }
+
+    /// Deletes the file `member/NAME`, if it is there.
+    pub fn remove(&self, name: &str) -> anyhow::Result<()> {
+        let path = self.member.join(name);
+        match fs::remove_file(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => {
+                removed.and_then(|()| sync(&self.member)).with_context(|| format!("cannot delete {}", path.display()))
+            }
+        }
+    }
+
+    /// The node's identity. `None` if the node has never run.
+    pub fn node_file(&self) -> anyhow::Result<Option<NodeFile>> {
+        let path = self.node.join("node");
+        match NodeFile::load(&RealFs, &path) {
+            Err(NodeFileError::Io(error)) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            loaded => loaded.map(Some).with_context(|| format!("cannot read {}", path.display())),
+        }
+    }
+
+    pub fn is_fenced(&self) -> bool {
+        self.member.join(FENCE).is_file()
+    }
+
+    /// Sets the fence, with `note` as its last line. etcd's `snap` directory, if there is one, becomes [`ETCD_SNAP`] in
+    /// the same step. So there is no moment at which stock etcd finds neither, and would begin an empty cluster.
+    pub fn set_fence(&self, note: &str) -> anyhow::Result<()> {
+        let text = format!("{FENCE_TEXT}{note}\n");
+        if !self.member.join(FENCE).is_dir() {
+            return self.write_text(FENCE, &text);
+        }
+        // This fails if a directory has that name, so no older copy of etcd's files is overwritten.
+        self.write_text(ETCD_SNAP, &text)?;
+        self.exchange()
+    }
+
+    /// Gives the fence's place to the directory [`ETCD_SNAP`], in one step. Without that directory, deletes the fence.
+    /// Can be repeated.
+    pub fn lift_fence(&self) -> anyhow::Result<()> {
+        let other = self.member.join(ETCD_SNAP);
+        if self.is_fenced() {
+            if other.is_dir() { self.exchange()? } else { self.remove(FENCE)? }
+        }
+        if other.is_file() { self.remove(ETCD_SNAP) } else { Ok(()) }
+    }
+
+    fn exchange(&self) -> anyhow::Result<()> {
+        let (fence, other) = (self.member.join(FENCE), self.member.join(ETCD_SNAP));
+        let exchanged = renameat_with(CWD, &fence, CWD, &other, RenameFlags::EXCHANGE).map_err(io::Error::from);
+        let synced = exchanged.and_then(|()| sync(&self.member));
+        synced.with_context(|| format!("cannot exchange {} and {}", fence.display(), other.display()))
+    }
+
+    /// Moves etcd's files out of a fenced directory, into `member/etcd-before`, or `member/etcd-before.2` and so on if
+    /// that is taken. With `--wal-dir`, the log moves into a directory of that name there. Can be repeated.
+    pub fn keep_etcd_files(&self) -> anyhow::Result<()> {
+        let snap = self.member.join(ETCD_SNAP);
+        if !snap.is_dir() {
+            return Ok(());
+        }
+        // `snap` moves last, so a repetition chooses the same name.
+        let name = free_name("etcd-before", |name| self.member.join(name).join("member/snap").exists());
+        let kept = self.member.join(&name).join("member");
+        let moved = || {
+            create_dir(&kept)?;
+            if self.wal != self.member.join("wal") {
+                create_dir(&self.wal.join(&name))?;
+                for file in self.wal_files()? {
+                    rename(&self.wal.join(&file), &self.wal.join(&name).join(&file))?;
+                }
+            } else if self.wal.exists() {
+                rename(&self.wal, &kept.join("wal"))?;
+            }
+            rename(&snap, &kept.join("snap"))
+        };
+        moved().with_context(|| format!("cannot move etcd's files to {}", kept.display()))
+    }
+
+    /// The names of the files of etcd's write-ahead log.
+    fn wal_files(&self) -> io::Result<Vec<PathBuf>> {
+        let files = match fs::read_dir(&self.wal) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+            files => files?,
+        };
+        let names: io::Result<Vec<PathBuf>> = files.map(|file| Ok(file?.file_name().into())).collect();
+        Ok(names?.into_iter().filter(|name| name.extension().is_some_and(|it| it == "wal")).collect())
+    }
+}
+
+/// The first of `NAME`, `NAME.2`, `NAME.3` and so on that is not taken.
+pub fn free_name(name: &str, is_taken: impl Fn(&str) -> bool) -> String {
+    let (mut free, mut number) = (name.to_owned(), 1);
+    while is_taken(&free) {
+        number += 1;
+        free = format!("{name}.{number}");
+    }
+    free
+}
+
+/// Creates a private directory and its parents, durably.
+pub fn create_dir(dir: &Path) -> io::Result<()> {
+    if dir.is_dir() {
+        return Ok(());
+    }
+    create_dir(parent(dir))?;
+    DirBuilder::new().mode(0o700).create(dir)?;
+    sync(parent(dir))
+}
+
+/// Renames durably.
+pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
+    fs::rename(from, to)?;
+    sync(parent(to))?;
+    if parent(from) == parent(to) { Ok(()) } else { sync(parent(from)) }
+}
+
+fn parent(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+fn sync(dir: &Path) -> io::Result<()> {
+    File::open(dir)?.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::settings::tests::load;
+
+    fn add_etcd_files(directory: &Directory, content: &str) {
+        for file in [directory.member.join("snap/db"), directory.wal.join("0.wal")] {
+            create_dir(parent(&file)).unwrap();
+            fs::write(file, content).unwrap();
+        }
+    }
+
+    fn empty(dir: &Path, more: &str) -> Directory {
+        let flags = format!("--data-dir=DIR/data {more}").replace("DIR", dir.to_str().unwrap());
+        let directory = Directory::of(&load(&flags, &[]).unwrap());
+        assert_eq!(directory.state().unwrap(), State::Empty);
+        directory
+    }
+
+    #[test]
+    fn lifting_the_fence_gives_etcd_its_directory_back() {
+        let dir = tempfile::tempdir().unwrap();
+        let directory = empty(dir.path(), "");
+        add_etcd_files(&directory, "data");
+        for _ in 0..2 {
+            directory.set_fence("note").unwrap();
+            assert_eq!(directory.state().unwrap(), State::Fenced);
+        }
+        for _ in 0..2 {
+            directory.lift_fence().unwrap();
+            assert_eq!(directory.state().unwrap(), State::Etcd);
+        }
+        assert_eq!(fs::read_to_string(directory.member.join("snap/db")).unwrap(), "data");
+        assert!(!directory.member.join(ETCD_SNAP).exists());
+    }
+
+    #[test]
+    fn etcds_files_of_each_switch_are_kept() {
+        for (flag, wal) in [("", "data/member/etcd-before/member/wal"), ("--wal-dir=DIR/wal", "wal/etcd-before")] {
+            let dir = tempfile::tempdir().unwrap();
+            let directory = empty(dir.path(), flag);
+            for content in ["first", "second"] {
+                directory.lift_fence().unwrap();
+                add_etcd_files(&directory, content);
+                directory.set_fence("").unwrap();
+                directory.keep_etcd_files().unwrap();
+                directory.keep_etcd_files().unwrap();
+            }
+            let read = |path: &str| fs::read_to_string(dir.path().join(path)).unwrap();
+            assert_eq!(read("data/member/etcd-before/member/snap/db"), "first");
+            assert_eq!(read("data/member/etcd-before.2/member/snap/db"), "second");
+            assert_eq!(read(&format!("{wal}/0.wal")), "first");
+            assert!(directory.wal_files().unwrap().is_empty());
+        }
+    }
+
+    #[test]
+    fn etcds_data_beside_a_journal_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let directory = empty(dir.path(), "");
+        let record = Record::new(Origin::Formed, None, Vec::new());
+        directory.keep_record(&record).unwrap();
+        assert_eq!(directory.state().unwrap(), State::Journal(record));
+        add_etcd_files(&directory, "data");
+        assert!(directory.state().unwrap_err().to_string().contains("holds both etcd's data and a journal"));
+    }
+}

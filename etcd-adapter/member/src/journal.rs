@@ -1,0 +1,106 @@
+//! The engine `journal`: the member's node and its adapter serve.
+
+use std::time::Duration;
+
+use anyhow::ensure;
+use etcd_replica::config;
+use tokio::time::sleep;
+
+use super::begin::lost_data;
+use super::children::AdapterPlan;
+use super::context::Member;
+use super::directory::{Origin, Record};
+use super::peers::nodes_in;
+use super::settings::{Engine, address_of};
+
+/// Interval between two checks that the fence is there.
+const FENCE_EVERY: Duration = Duration::from_secs(1);
+/// Interval between two looks for the file of a new node.
+const NODE_FILE_EVERY: Duration = Duration::from_millis(10);
+
+/// Starts the node and the adapter, unless they run. Returns only when one of them has failed for good. Dropping the
+/// future leaves both running.
+pub async fn serve(member: &Member, mut record: Record) -> anyhow::Result<()> {
+    let Member { directory, node, adapter, .. } = member;
+    let node_id = directory.node_file()?.map(|file| file.node_id.0);
+    ensure!(record.node.is_none() || record.node_id.is_none_or(|id| Some(id) == node_id), lost_data(&member.settings));
+    if !directory.is_fenced() {
+        directory.set_fence("")?;
+    }
+    if record.was_forced != member.settings.force_new_cluster {
+        record.was_forced = member.settings.force_new_cluster;
+        directory.keep_record(&record)?;
+    }
+    member.set_engine(Engine::Journal);
+    let serving = async {
+        if let Some(plan) = record.node.clone() {
+            node.start(&plan)?;
+            while record.node_id.is_none() {
+                record.node_id = directory.node_file()?.map(|file| file.node_id.0);
+                match record.node_id {
+                    Some(_) => directory.keep_record(&record)?,
+                    None => sleep(NODE_FILE_EVERY).await,
+                }
+            }
+        }
+        adapter.start(&adapter_plan(member, &record)?)?;
+        let ready = async {
+            adapter.ready().await;
+            member.was_ready.cancel();
+            warn_of_users(member).await;
+        };
+        tokio::join!(ready, keep_fence(member));
+        Ok(())
+    };
+    tokio::select! {
+        biased;
+        error = node.failed() => Err(error),
+        error = adapter.failed() => Err(error),
+        ended = serving => ended,
+    }
+}
+
+fn adapter_plan(member: &Member, record: &Record) -> anyhow::Result<AdapterPlan> {
+    let settings = &member.settings;
+    let file = member.directory.node_file()?;
+    let others = file.iter().flat_map(|file| nodes_in(file).iter().filter(|node| node.node_id != file.node_id));
+    let mut endpoints: Vec<String> = record.node.iter().map(|_| settings.address.clone()).collect();
+    endpoints.extend(settings.journal_endpoints.iter().cloned());
+    endpoints.extend(others.map(|node| node.address.clone()));
+    // Only a node that knows no cluster needs the first list, whose addresses may belong to other clusters by now.
+    if record.node.is_some() && file.as_ref().is_none_or(|file| file.cluster.is_none()) {
+        endpoints.extend(record.peers.iter().filter_map(|url| address_of(&config::url(url).ok()?).ok()));
+    }
+    let mut seen = std::collections::BTreeSet::new();
+    endpoints.retain(|address| seen.insert(address.clone()));
+    ensure!(!endpoints.is_empty(), "this member has no node: set ETCD_JOURNAL_ENDPOINTS");
+    Ok(AdapterPlan {
+        endpoints,
+        node_id: record.node.as_ref().and(record.node_id),
+        peers: record.peers.clone(),
+        joins_existing: record.origin != Origin::Formed,
+    })
+}
+
+/// Sets the fence again if it is deleted, because the next start may be stock etcd's.
+async fn keep_fence(member: &Member) {
+    let directory = &member.directory;
+    loop {
+        sleep(FENCE_EVERY).await;
+        // A directory without the record is being wiped or replaced, and must stay as the operator leaves it.
+        if directory.member.join("member.json").exists() && !directory.member.join("snap").exists() {
+            let error = directory.set_fence("").err().map(|error| format!("{error:#}"));
+            tracing::warn!(error, "the fence member/snap was deleted, and is set again");
+        }
+    }
+}
+
+/// Once there are users, warns if any certificate of the peers' authority can bypass them.
+async fn warn_of_users(member: &Member) {
+    let rules = member.settings.config.peers.tls.as_ref().and_then(|tls| tls.clients.as_ref());
+    if rules.is_none_or(|rules| rules.names.is_empty() && rules.common_names.is_empty())
+        && member.adapter.has_users.subscribe().wait_for(|has_users| *has_users).await.is_ok()
+    {
+        tracing::warn!("authentication is enabled, but peers need no login: limit them with --peer-cert-allowed-cn");
+    }
+}

@@ -1,0 +1,159 @@
+//! The program `etcd`, which takes the place of an etcd member. This crate owns the member's data directory, its child
+//! processes, and the switch between stock etcd and the journal. It may not know the command line of `etcd-adapter`,
+//! and the node and the adapter that it starts may not know this crate.
+//!
+//! The process that an operator starts is a supervisor. It reads etcd's `settings`, locks the `directory`, and owns
+//! the `ports`. What the directory holds decides which engine serves. On the engine `journal`, the supervisor has
+//! two `children`, a node and an adapter. An empty directory must `begin` first. The `switch`
+//! changes the engine.
+
+mod begin;
+mod child;
+mod children;
+mod context;
+mod directory;
+mod force;
+mod journal;
+mod peers;
+mod ports;
+mod settings;
+mod stock;
+mod switch;
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::Arc;
+
+use anyhow::bail;
+use etcd_replica::config;
+use journal_service::service_manager::ServiceManager;
+use journal_service::settings::environment;
+use tokio::signal::unix::{SignalKind, signal};
+
+use context::Member;
+use directory::{Origin, Record, State};
+use etcd_server::program;
+use etcd_server::program::USAGE;
+use settings::{Engine, Given, Settings};
+use stock::{Pages, Stock};
+
+/// Whether a program that was started under this name is a member: `etcd`, also with a suffix such as a version.
+pub fn is_named(program: &Path) -> bool {
+    let name = program.file_name().unwrap_or_default().to_string_lossy();
+    name.starts_with("etcd") && !name.contains("adapter")
+}
+
+pub fn main(args: Vec<OsString>) -> ExitCode {
+    let environment = environment();
+    if let Some(assignment) = environment.get(children::ASSIGNMENT) {
+        return child::main(assignment);
+    }
+    if args.first().is_some_and(|program| Path::new(program).ends_with(stock::PROGRAM)) {
+        eprintln!("etcd: {} is a copy of this program: put the etcd that ran here in its place", stock::PROGRAM);
+        return ExitCode::from(USAGE);
+    }
+    let matches = settings::parse(args.clone()).unwrap_or_else(|error| error.exit());
+    if matches.get_flag("version") {
+        program::print_version();
+        return ExitCode::SUCCESS;
+    }
+    let settings = match Given::collect(&matches, &environment).and_then(Settings::of) {
+        Ok(settings) => settings,
+        Err(error) => {
+            eprintln!("etcd: {error}");
+            return ExitCode::from(USAGE);
+        }
+    };
+    let manager = ServiceManager(environment.get("NOTIFY_SOCKET").cloned());
+    let name = args.first().map(PathBuf::from).unwrap_or_default();
+    let log = settings.config.log.clone();
+    program::run(log, false, supervise(settings, &name, manager), |error| {
+        tracing::error!("the member exits with an error: {error:#}");
+        ExitCode::FAILURE
+    })
+}
+
+/// Runs the member until a signal stops it. A second signal ends it at once.
+async fn supervise(settings: Settings, name: &Path, manager: ServiceManager) -> anyhow::Result<()> {
+    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    // A member has no planned restart, and certificates are reloaded without a signal.
+    let _ignored = signal(SignalKind::hangup())?;
+    let member = Member::open(settings, config::program(name)?).await?;
+    let signals = async {
+        for is_first in [true, false] {
+            tokio::select! {
+                biased;
+                _ = terminate.recv() => {}
+                _ = interrupt.recv() => {}
+            }
+            if is_first {
+                manager.stopping();
+                member.stop.cancel();
+            }
+        }
+    };
+    let notify = async {
+        manager.extend_timeout_during(member.was_ready.cancelled()).await;
+        manager.ready();
+        std::future::pending().await
+    };
+    let run = async {
+        let ended = run_engines(&member).await;
+        // The adapter stops first, because it needs the journal to finish its calls and to hand over its leadership.
+        member.adapter.stop().await;
+        member.node.stop().await;
+        ended
+    };
+    tokio::select! {
+        biased;
+        () = signals => Ok(()),
+        () = notify => Ok(()),
+        ended = run => ended,
+    }
+}
+
+/// Runs what the directory calls for, again and again. Each step returns when it has changed the directory's state, or
+/// when the member must stop.
+async fn run_engines(member: &Arc<Member>) -> anyhow::Result<()> {
+    let stop = &member.stop;
+    let mut is_start = true;
+    while !stop.is_cancelled() && stop.run_until_cancelled(switch::resume(member)).await.transpose()?.is_some() {
+        if std::mem::take(&mut is_start) && stop.run_until_cancelled(force::decide(member)).await.transpose()?.is_none()
+        {
+            break;
+        }
+        match member.directory.state()? {
+            State::Empty => {
+                let pages = Pages::open(member)?;
+                if stop.run_until_cancelled(begin::decide(member)).await.transpose()? == Some(Engine::Etcd) {
+                    drop(pages);
+                    run_etcd(member).await?;
+                }
+            }
+            State::Etcd if member.settings.engine == Engine::Journal && stock::beside(stock::PROGRAM).is_none() => {
+                stop.run_until_cancelled(switch::take_over(member)).await.transpose()?;
+            }
+            State::Etcd => run_etcd(member).await?,
+            State::Fenced => bail!(
+                "{} has the fence, but no member.json: part of it is lost. Bring it back whole, or remove this member \
+                 and add it again",
+                member.directory.member.display()
+            ),
+            State::Journal(record) if record.origin == Origin::Forming => {
+                let _pages = Pages::open(member)?;
+                stop.run_until_cancelled(begin::form(member, record)).await.transpose()?;
+            }
+            State::Journal(ref record @ Record { origin: Origin::Forcing(ref kept), .. }) => {
+                let _pages = Pages::open(member)?;
+                stop.run_until_cancelled(force::finish(member, record.clone(), kept)).await.transpose()?;
+            }
+            State::Journal(record) => switch::serve_journal(member, record).await?,
+        }
+    }
+    Ok(())
+}
+
+async fn run_etcd(member: &Arc<Member>) -> anyhow::Result<()> {
+    switch::serve_etcd(member, Stock::start(member)?).await
+}

@@ -1,0 +1,193 @@
+//! Connections between members: how they are made, and which are admitted.
+//!
+//! Admission follows etcd: with `--peer-trusted-ca-file`, a peer needs a certificate of that authority, with an allowed
+//! name, and valid for the address that it connects from. An admitted peer may do everything. Without that flag, the
+//! peer port is open.
+
+use std::io;
+use std::net::IpAddr;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use etcd_replica::config::{self, Place, Url};
+use etcd_server::front::connection::{Certificates, Stream, admitted, certificates};
+use etcd_server::front::passed;
+use journal_client::tls::{FrontTls, Identity, Reloading, log_refused};
+use journal_client::transport::Io;
+use journal_client::{Connector, TcpConnector};
+use journal_server::identity::{self, NodeFile};
+use proto::JournalId;
+use rustls::ClientConfig;
+use tokio::net::UnixStream;
+use tokio::time::timeout;
+use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
+
+use super::directory::Directory;
+use super::settings::Settings;
+
+/// The tags of connections in the node's queue.
+pub const PLAIN: u8 = 0;
+pub const TLS: u8 = 1;
+
+/// The protocol (ALPN) of connections to a node.
+pub const NODE_PROTOCOL: &[u8] = b"h2";
+
+/// Time limit of the DNS lookups that admit a peer.
+const ANSWER_MAX: Duration = Duration::from_secs(3);
+
+/// This member's side of all connections with peers. As a [`Connector`], it connects to the nodes of other members.
+pub struct Peers {
+    own_url: Url,
+    server: Option<Arc<Certificates>>,
+    client: Option<Arc<Reloading<ClientConfig, FrontTls>>>,
+    checks_address: bool,
+    tcp: TcpConnector,
+}
+
+impl Peers {
+    pub fn new(settings: &Settings) -> anyhow::Result<Arc<Peers>> {
+        let (mut server, mut client) = (settings.config.peers.tls.clone(), settings.config.peers.tls.clone());
+        let own = ["peer-client-cert-file", "peer-client-key-file"].map(|name| settings.given.text(name));
+        if let ([Some(cert), Some(key)], Some(server), Some(client)) = (own, &mut server, &mut client) {
+            client.identity = Identity { cert: cert.into(), key: key.into() };
+            // Only then can a peer have a certificate that is for clients only. Otherwise such certificates stay out,
+            // because kubeadm issues those of clients from the same authority.
+            server.clients.iter_mut().for_each(|clients| clients.servers_only = false);
+        }
+        Ok(Arc::new(Peers {
+            own_url: settings.peer_url.clone(),
+            server: certificates(server.as_ref())?,
+            client: client.map(|tls| Reloading::new(tls, FrontTls::client_config)).transpose()?.map(Arc::new),
+            checks_address: settings.checks_peer_address,
+            tcp: TcpConnector::new(None, true)?,
+        }))
+    }
+
+    /// Completes the TLS handshake of an accepted connection, if it `has_tls`. Logs why a peer is refused.
+    pub async fn admit(&self, stream: Stream, has_tls: bool) -> io::Result<Box<dyn Io>> {
+        if !has_tls {
+            return Ok(stream.bare());
+        }
+        let (address, server) = (stream.address(), self.server.clone().ok_or(io::ErrorKind::Unsupported)?);
+        let (io, security) = admitted(stream, Some(server), false).await?;
+        if let (Some(certificate), Some(address), true) = (security.certificate, address, self.checks_address) {
+            let checked = tokio::task::spawn_blocking(move || may_connect_from(&certificate, address.to_canonical()));
+            if !matches!(timeout(ANSWER_MAX, checked).await, Ok(Ok(true))) {
+                let error = io::Error::other("the peer's certificate is not valid for the address that it comes from");
+                log_refused(Some(address), &error);
+                return Err(error);
+            }
+        }
+        Ok(io)
+    }
+
+    /// Connects to a peer port. Without a `protocol`, the connection reaches stock etcd, if that runs there.
+    pub async fn open(&self, url: &Url, protocol: Option<&[u8]>) -> io::Result<Box<dyn Io>> {
+        let stream: Box<dyn Io> = match &url.place {
+            Place::Tcp(address) => self.tcp.connect(address).await?,
+            Place::Unix(path) => Box::new(UnixStream::connect(path).await?),
+        };
+        if !url.tls {
+            return Ok(stream);
+        }
+        let tls = self.client.clone().ok_or_else(|| io::Error::other("its URL needs TLS: set --peer-cert-file"))?;
+        let host = url.host().ok_or_else(|| io::Error::other("its URL has no valid host name"))?;
+        // Use a blocking thread, because `current` reads certificate files.
+        let mut config = ClientConfig::clone(&*tokio::task::spawn_blocking(move || tls.current()).await?);
+        config.alpn_protocols = protocol.map(<[u8]>::to_vec).into_iter().collect();
+        Ok(Box::new(tokio_rustls::TlsConnector::from(Arc::new(config)).connect(host, stream).await?))
+    }
+}
+
+#[async_trait]
+impl Connector for Peers {
+    async fn connect(&self, address: &str) -> io::Result<Box<dyn Io>> {
+        let scheme = self.own_url.text.split_once("://").map_or("http", |(scheme, _)| scheme);
+        let url = config::url(&format!("{scheme}://{address}")).map_err(io::Error::other)?;
+        self.open(&url, Some(NODE_PROTOCOL)).await
+    }
+}
+
+/// Connects to all nodes. The member's own node is reached by a socket pair, without TLS, so that a single member
+/// survives a changed address or an expired peer certificate, as etcd does.
+pub struct Nodes {
+    pub peers: Arc<Peers>,
+    /// The queue of connections to the own node.
+    pub own: OwnedFd,
+    /// The configured address of the own node.
+    pub address: String,
+    pub directory: Directory,
+}
+
+#[async_trait]
+impl Connector for Nodes {
+    async fn connect(&self, address: &str) -> io::Result<Box<dyn Io>> {
+        let is_own = address == self.address || {
+            // The cluster may know the node under an earlier address.
+            let directory = self.directory.clone();
+            let file = tokio::task::spawn_blocking(move || directory.node_file()).await?.ok().flatten();
+            file.is_some_and(|file| {
+                nodes_in(&file).iter().any(|it| it.node_id == file.node_id && it.address == address)
+            })
+        };
+        if !is_own {
+            return self.peers.connect(address).await;
+        }
+        let (ours, theirs) = UnixStream::pair()?;
+        passed::send(&self.own, theirs, PLAIN)?;
+        Ok(Box::new(ours))
+    }
+}
+
+/// The nodes of the cluster, as the own node last knew them.
+pub fn nodes_in(file: &NodeFile) -> &[identity::Member] {
+    let latest = file.groups.get(&JournalId::SYSTEM).filter(|members| !members.is_empty());
+    latest.or(file.cluster.as_ref().map(|cluster| &cluster.members)).map_or(&[], Vec::as_slice)
+}
+
+/// etcd's check of a peer's certificate against the peer's address. A certificate without IP addresses and DNS names
+/// passes. Blocks for DNS lookups.
+fn may_connect_from(certificate: &[u8], address: IpAddr) -> bool {
+    let Ok((_, certificate)) = X509Certificate::from_der(certificate) else { return false };
+    let Ok(alternatives) = certificate.subject_alternative_name() else { return false };
+    let (mut addresses, mut hosts) = (Vec::new(), Vec::new());
+    for name in alternatives.iter().flat_map(|extension| &extension.value.general_names) {
+        match name {
+            GeneralName::IPAddress(bytes) => addresses.push(ip(bytes)),
+            GeneralName::DNSName(host) => hosts.push(*host),
+            _ => {}
+        }
+    }
+    let is_host = |host: &&str| match host.strip_prefix('*') {
+        Some(domain) => {
+            dns_lookup::lookup_addr(&address).is_ok_and(|name| name.trim_end_matches('.').ends_with(domain))
+        }
+        None => dns_lookup::lookup_host(host).is_ok_and(|mut found| found.any(|it| it.to_canonical() == address)),
+    };
+    (addresses.is_empty() && hosts.is_empty()) || addresses.contains(&Some(address)) || hosts.iter().any(is_host)
+}
+
+fn ip(bytes: &[u8]) -> Option<IpAddr> {
+    let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+    v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok().map(|address| address.to_canonical())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_certificate_with_names_must_name_the_peers_address() {
+        let admits = |names: &[&str], address: &str| {
+            let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
+            let certified = rcgen::generate_simple_self_signed(names).unwrap();
+            may_connect_from(certified.cert.der(), address.parse().unwrap())
+        };
+        assert!(admits(&[], "10.0.0.1") && admits(&["10.0.0.2", "10.0.0.1"], "10.0.0.1"));
+        assert!(admits(&["10.0.0.2", "localhost"], "127.0.0.1"));
+        assert!(!admits(&["10.0.0.2"], "10.0.0.1") && !admits(&["localhost"], "10.0.0.1"));
+        assert!(!admits(&["*.example.org"], "127.0.0.1"));
+    }
+}

@@ -1,0 +1,140 @@
+//! The connections to stock etcd's private sockets: those of clients and peers, and this process's own questions.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::AsRawFd;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use bytes::Bytes;
+use etcd_server::front::listen::{ClientListener, connections_max};
+use http::Response;
+use journal_client::transport::Io;
+use tokio::net::UnixStream;
+use tokio::sync::{Semaphore, mpsc};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::ask::{self, Hash, Members, Status};
+use super::command::{PAGES, PEERS};
+
+/// Bytes that a connection buffers in each direction. A TLS record has at most 16 KiB.
+const BUFFER_BYTES: usize = 32 << 10;
+/// Interval between checks whether etcd has opened a socket.
+const OPEN_CHECK_EVERY: Duration = Duration::from_millis(10);
+/// How long etcd may take to hash its database. It reads some hundred MB per second, and holds at most 8 GiB.
+const HASH_MAX: Duration = Duration::from_secs(300);
+
+/// Access to one process of stock etcd. Cheap to clone.
+#[derive(Clone)]
+pub struct Handle(Arc<Inner>);
+
+struct Inner {
+    /// The directory of the sockets.
+    dir: File,
+    /// Cancelled when all connections of clients and peers must end.
+    closed: CancellationToken,
+    /// Connection limits. Each connection uses two file descriptors, so clients get half of all, and peers an eighth.
+    clients: Arc<Semaphore>,
+    peers: Arc<Semaphore>,
+}
+
+impl Handle {
+    pub(super) fn new(dir: &Path) -> io::Result<Handle> {
+        let [clients, peers] = [3, 12].map(|share| Arc::new(Semaphore::new(connections_max() / share)));
+        Ok(Handle(Arc::new(Inner { dir: File::open(dir)?, closed: CancellationToken::new(), clients, peers })))
+    }
+
+    /// A path that is short enough for a socket's address, however long the directory's own path is.
+    fn path(&self, socket: &str) -> PathBuf {
+        format!("/proc/self/fd/{}/{socket}", self.0.dir.as_raw_fd()).into()
+    }
+
+    pub(super) fn has_socket(&self, socket: &str) -> bool {
+        self.path(socket).exists()
+    }
+
+    pub(super) fn close(&self) {
+        self.0.closed.cancel();
+    }
+
+    pub fn is_closed(&self) -> bool {
+        self.0.closed.is_cancelled()
+    }
+
+    /// Accepts clients, and copies their bytes unchanged, so etcd does their TLS and sees their certificates. Until
+    /// etcd listens, and at the connection limit, clients wait in the accept queue.
+    pub(super) async fn accept_clients(self, listener: Arc<ClientListener>, socket: String) {
+        while !self.has_socket(&socket) {
+            sleep(OPEN_CHECK_EVERY).await;
+        }
+        while let Ok(permit) = self.0.clients.clone().acquire_owned().await {
+            let (stream, handle, socket) = (listener.next().await, self.clone(), socket.clone());
+            self.spawn(async move {
+                let _permit = permit;
+                handle.copy(stream.bare(), &socket).await
+            });
+        }
+    }
+
+    /// Passes on the peers that the peer port has admitted. At the connection limit, a peer is closed, and tries again.
+    pub(super) async fn accept_peers(self, mut peers: mpsc::Receiver<Box<dyn Io>>) {
+        while let Some(peer) = peers.recv().await {
+            let handle = self.clone();
+            self.spawn(async move {
+                let _permit = handle.0.peers.try_acquire().map_err(io::Error::other)?;
+                handle.copy(peer, PEERS).await
+            });
+        }
+    }
+
+    fn spawn(&self, connection: impl Future<Output = io::Result<()>> + Send + 'static) {
+        let closed = self.0.closed.clone();
+        tokio::spawn(async move {
+            if let Some(Err(error)) = closed.run_until_cancelled(connection).await {
+                tracing::debug!("a connection to stock etcd ended: {error}");
+            }
+        });
+    }
+
+    async fn copy(&self, mut outside: Box<dyn Io>, socket: &str) -> io::Result<()> {
+        let mut etcd = UnixStream::connect(self.path(socket)).await?;
+        tokio::io::copy_bidirectional_with_sizes(&mut outside, &mut etcd, BUFFER_BYTES, BUFFER_BYTES).await.map(drop)
+    }
+
+    async fn get(
+        &self,
+        socket: &str,
+        path: &str,
+        body: &'static str,
+        max: Duration,
+    ) -> anyhow::Result<Response<Bytes>> {
+        let connection = UnixStream::connect(self.path(socket)).await.context("etcd does not listen")?;
+        timeout(max, ask::get(connection, path, body)).await.context("etcd does not answer")?
+    }
+
+    /// One of etcd's health and metrics pages.
+    pub async fn page(&self, path: &str) -> anyhow::Result<Response<Bytes>> {
+        self.get(PAGES, path, "", ask::TIMEOUT).await
+    }
+
+    /// Fails unless etcd has a leader, answers a linearizable read, and has no alarm.
+    pub async fn health(&self) -> anyhow::Result<()> {
+        ask::body_of(self.page("/health").await?).map(drop)
+    }
+
+    pub async fn status(&self) -> anyhow::Result<Status> {
+        Status::of(self.page("/metrics").await?)
+    }
+
+    pub async fn members(&self) -> anyhow::Result<Members> {
+        Members::of(self.get(PEERS, "/members", "", ask::TIMEOUT).await?)
+    }
+
+    /// The hash at etcd's current revision.
+    pub async fn hash(&self) -> anyhow::Result<Hash> {
+        Hash::of(self.get(PEERS, "/members/hashkv", "{}", HASH_MAX).await?)
+    }
+}

@@ -1,0 +1,101 @@
+//! The pages of `--listen-metrics-urls` while no adapter runs. They are stock etcd's own pages if it serves, and
+//! `/readyz?verbose` also says which engine runs, and what a switch waits for.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use etcd_server::front::connection::{Certificates, admitted, certificates};
+use etcd_server::front::listen::ClientListener;
+use http::{Response, StatusCode, Uri, header};
+use http_body_util::Full;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::server::conn::auto;
+use journal_client::tls::Handshakes;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use super::handle::Handle;
+use crate::context::Member;
+
+/// Limit on the connections of one listener. The oldest is evicted, so that idle sockets keep no health check out.
+const CONNECTIONS_MAX: usize = 64;
+
+/// Serves the pages until it is dropped. Drop it before an adapter starts, which accepts on the same listeners.
+pub struct Pages {
+    _listeners: JoinSet<()>,
+}
+
+#[derive(Clone)]
+struct Shown {
+    stock: Option<Handle>,
+    notes: watch::Receiver<String>,
+}
+
+impl Pages {
+    /// The pages of a member that is alive, but not ready, because no engine serves.
+    pub fn open(member: &Member) -> anyhow::Result<Pages> {
+        Pages::of(member, None)
+    }
+
+    pub(super) fn of(member: &Member, stock: Option<Handle>) -> anyhow::Result<Pages> {
+        let tls = certificates(member.settings.config.tls.as_ref())?;
+        let (shown, mut listeners) = (Shown { stock, notes: member.notes.subscribe() }, JoinSet::new());
+        for listener in &member.ports.metrics {
+            listeners.spawn(listen(listener.clone(), tls.clone().filter(|_| listener.url.tls), shown.clone()));
+        }
+        Ok(Pages { _listeners: listeners })
+    }
+}
+
+async fn listen(listener: Arc<ClientListener>, tls: Option<Arc<Certificates>>, shown: Shown) {
+    let (mut connections, limit) = (JoinSet::new(), Arc::new(Handshakes::new(CONNECTIONS_MAX)));
+    loop {
+        let stream = listener.next().await;
+        while connections.try_join_next().is_some() {}
+        let (tls, shown, limit) = (tls.clone(), shown.clone(), limit.clone());
+        let serve = async move {
+            let Ok((io, _)) = admitted(stream, tls, false).await else { return };
+            let service = service_fn(move |request: http::Request<hyper::body::Incoming>| {
+                let (shown, uri) = (shown.clone(), request.uri().clone());
+                async move { Ok::<_, Infallible>(shown.page(&uri).await.map(Full::new)) }
+            });
+            // An error means that the client has left.
+            let _ = auto::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(io), service).await;
+        };
+        connections.spawn(async move { limit.run(None, serve).await });
+    }
+}
+
+impl Shown {
+    async fn page(&self, uri: &Uri) -> Response<Bytes> {
+        let mut page = match self.stock.as_ref().filter(|stock| !stock.is_closed()) {
+            Some(stock) => {
+                let page = stock.page(uri.path_and_query().map_or("/", |path| path.as_str())).await;
+                page.unwrap_or_else(|error| text(StatusCode::SERVICE_UNAVAILABLE, format!("[-]etcd failed: {error}\n")))
+            }
+            // A restart would not help a member that waits, and would abort a switch. Older manifests of kubeadm probe
+            // liveness with `/health?serializable=true`.
+            None if uri.path() == "/livez" || has(uri, "serializable=true") => text(StatusCode::OK, "ok\n".into()),
+            None => text(StatusCode::SERVICE_UNAVAILABLE, "[-]serving failed: no engine serves now\n".into()),
+        };
+        if uri.path() == "/readyz" && (has(uri, "verbose") || !page.status().is_success()) {
+            *page.body_mut() = [self.notes.borrow().as_bytes(), &page.body()[..]].concat().into();
+        }
+        // These headers describe the body as etcd has sent it.
+        page.headers_mut().remove(header::CONTENT_LENGTH);
+        page.headers_mut().remove(header::TRANSFER_ENCODING);
+        page
+    }
+}
+
+fn has(uri: &Uri, parameter: &str) -> bool {
+    uri.query().unwrap_or_default().split('&').any(|given| given.starts_with(parameter))
+}
+
+fn text(status: StatusCode, body: String) -> Response<Bytes> {
+    let mut page = Response::new(body.into());
+    *page.status_mut() = status;
+    page
+}

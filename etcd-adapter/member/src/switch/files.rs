@@ -1,0 +1,367 @@
+//! A member's durable state in a switch, and the changes between its states.
+//!
+//! `member/snap` says which engine may start, and each change of it is one atomic rename:
+//!
+//! | `member/snap` | May start |
+//! |---|---|
+//! | a directory | stock etcd |
+//! | a file, the fence | the adapter |
+//! | a fence that names an attempt ([`Undecided`]) | neither, until the attempt's verdict has been read |
+//!
+//! That rename is the last step of a commit and of a roll-back. The steps before it may be repeated, so a member that
+//! crashes reads the verdict again, and begins anew.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, ensure};
+use etcd_replica::boot;
+use etcd_replica::env::DataDirectory;
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::rule::{Node, Terms, Verdict};
+use crate::directory::{Directory, ETCD_SNAP, NodePlan, Origin, Record, State, create_dir, rename};
+use crate::settings::{Engine, Settings};
+
+/// The line of a fence that names an attempt begins with this.
+const UNDECIDED: &str = "undecided: ";
+/// The line of a fence that commits a takeover begins with this, and continues with the member's record.
+const TAKEN_OVER: &str = "taken over: ";
+/// The plan of a spare node: one that holds nothing of value, because etcd has the data.
+const SPARE: &str = "switch-node.json";
+/// Why the last attempt has failed.
+const TRIED: &str = "switch-tried";
+/// The files that stock etcd gets when the way back commits.
+const NEXT: &str = "etcd-next";
+/// Temporary copies of the data.
+const WORK: &str = "switch-work";
+
+/// The attempt in which this member may have said `Checked`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Undecided {
+    /// The lineage of the journal `switch`. In another journal, the same position would be another attempt.
+    pub lineage: u64,
+    pub attempt: u64,
+    pub node: Node,
+    pub plan: NodePlan,
+    pub terms: Terms,
+}
+
+pub struct Files<'a> {
+    directory: Directory,
+    settings: &'a Settings,
+}
+
+impl<'a> Files<'a> {
+    pub fn of(settings: &'a Settings) -> Files<'a> {
+        Files { directory: Directory::of(settings), settings }
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.directory.member.join(name)
+    }
+
+    pub fn database(&self) -> PathBuf {
+        self.path("snap/db")
+    }
+
+    pub fn tried(&self) -> PathBuf {
+        self.path(TRIED)
+    }
+
+    pub fn work(&self) -> PathBuf {
+        self.path(WORK)
+    }
+
+    /// The log of `etcd-next`. It is on the file system of etcd's log, so that it can be renamed.
+    fn next_wal(&self) -> PathBuf {
+        self.settings.wal_dir.as_ref().map_or_else(|| self.path(NEXT).join("wal"), |dir| dir.join(NEXT))
+    }
+
+    /// The attempt that the fence names. Fails if the directory does not show which engine has the data.
+    pub fn undecided(&self) -> anyhow::Result<Option<Undecided>> {
+        let (fence, root) = (self.path("snap"), self.directory.root.display());
+        if self.directory.is_fenced() {
+            return self.note(UNDECIDED);
+        }
+        let state = self.directory.state()?;
+        let names = if matches!(state, State::Journal(_)) { [NEXT, SPARE] } else { [NEXT, ETCD_SNAP] };
+        ensure!(
+            fence.try_exists()? || !names.iter().any(|name| self.path(name).exists()),
+            "{} was deleted during a switch: remove this member, and add it again",
+            fence.display()
+        );
+        ensure!(
+            state != State::Etcd || self.spare()?.is_some() || self.directory.node_file()?.is_none(),
+            "{root} holds both etcd's data and a journal that replaced it: move one away (the journal is {})",
+            self.directory.node.display()
+        );
+        Ok(None)
+    }
+
+    pub fn spare(&self) -> anyhow::Result<Option<NodePlan>> {
+        self.directory.read(SPARE)
+    }
+
+    /// How the member's node starts, whether it is spare or not.
+    pub fn plan(&self) -> anyhow::Result<Option<NodePlan>> {
+        match self.directory.state()? {
+            State::Journal(record) => Ok(record.node),
+            _ => self.spare(),
+        }
+    }
+
+    /// Deletes the spare node, which must have stopped, and records the plan of the next one.
+    pub fn renew_node(&self, plan: &NodePlan) -> anyhow::Result<()> {
+        let is_spare = self.undecided()?.is_none() && self.directory.state()? == State::Etcd;
+        ensure!(is_spare, "only a node beside etcd's data may be deleted");
+        // A node that is half deleted must never start, so the rename comes first.
+        let old = self.directory.node.with_extension("old");
+        remove(&old)?;
+        unless_absent(rename(&self.directory.node, &old))?;
+        remove(&old)?;
+        self.directory.write(SPARE, plan)
+    }
+
+    /// Keeps this member out of further attempts, until the operator deletes the file.
+    pub fn set_tried(&self, why: &str) -> anyhow::Result<()> {
+        self.directory.write_text(TRIED, &format!("{why}\n"))
+    }
+
+    pub fn why_tried(&self) -> Option<String> {
+        match fs::read_to_string(self.tried()) {
+            Ok(why) => Some(why.trim().to_owned()),
+            Err(error) => (error.kind() != ErrorKind::NotFound).then(|| error.to_string()),
+        }
+    }
+
+    fn adapter(&self) -> boot::Directory {
+        boot::Directory::below(&self.settings.config.data_dir)
+    }
+
+    /// Empties the adapter's directory. A store that has served is set aside, because after `member` was restored from
+    /// a snapshot, a store in `ETCD_STORE_DIR` may be the last copy of later writes.
+    pub fn clear_adapter(&self) -> io::Result<()> {
+        if let Some(record) = self.adapter().record()? {
+            unless_absent(self.adapter().set_aside(&record).map(drop))?;
+        }
+        self.adapter().clear()
+    }
+
+    /// Makes the data directory that `etcdutl` has restored durable, as `etcd-next`.
+    pub fn set_next(&self, restored: &Path) -> io::Result<()> {
+        let (next, wal) = (self.path(NEXT), self.next_wal());
+        remove(&wal)?;
+        remove(&next)?;
+        rename(&restored.join("member"), &next)?;
+        if self.settings.wal_dir.is_some() {
+            create_dir(&wal)?;
+            for file in fs::read_dir(next.join("wal"))? {
+                let file = file?;
+                fs::copy(file.path(), wal.join(file.file_name()))?;
+            }
+        }
+        for dir in [&next.join("snap"), &wal] {
+            fs::read_dir(dir)?.try_for_each(|file| File::open(file?.path())?.sync_all())?;
+            File::open(dir)?.sync_all()?;
+        }
+        File::open(next)?.sync_all()
+    }
+
+    /// From here on, neither engine starts before the attempt's verdict has been read. Call it before saying `Checked`.
+    pub fn fence(&self, undecided: &Undecided) -> anyhow::Result<()> {
+        self.directory.set_fence(&format!("{UNDECIDED}{}", serde_json::to_string(undecided)?))
+    }
+
+    /// Carries out the verdict of the attempt that the fence names.
+    pub fn settle(&self, undecided: &Undecided, verdict: &Verdict) -> anyhow::Result<()> {
+        let directory = &self.directory;
+        match (verdict, undecided.terms.to) {
+            (Verdict::Committed, Engine::Journal) => self.commit(&self.record(undecided)),
+            (Verdict::Committed, Engine::Etcd) => {
+                create_dir(&directory.wal)?;
+                for file in fs::read_dir(self.next_wal())? {
+                    let file = file?;
+                    rename(&file.path(), &directory.wal.join(file.file_name()))?;
+                }
+                unless_absent(rename(&self.path(NEXT).join("snap"), &self.path(ETCD_SNAP)))?;
+                self.adapter().clear()?;
+                directory.write(SPARE, &undecided.plan)?;
+                directory.remove(TRIED)?;
+                directory.remove_record()?;
+                self.lift_fence()
+            }
+            (Verdict::Aborted(_), Engine::Journal) => self.lift_fence(),
+            (Verdict::Aborted(_), Engine::Etcd) => directory.set_fence(""),
+        }
+    }
+
+    /// Gives a fenced directory to the journal. Can be repeated, until the last step has removed the fence's note.
+    fn commit(&self, record: &Record) -> anyhow::Result<()> {
+        self.directory.keep_etcd_files()?;
+        self.directory.keep_record(record)?;
+        self.directory.remove(SPARE)?;
+        self.directory.remove(TRIED)?;
+        self.directory.set_fence("")
+    }
+
+    /// Commits the takeover of a single member, which needs no verdict.
+    pub fn take_over(&self, record: &Record) -> anyhow::Result<()> {
+        self.directory.set_fence(&format!("{TAKEN_OVER}{}", serde_json::to_string(record)?))?;
+        self.commit(record)
+    }
+
+    /// Completes a takeover that was interrupted after it had set the fence.
+    pub fn complete_takeover(&self) -> anyhow::Result<()> {
+        self.note(TAKEN_OVER)?.map_or(Ok(()), |record| self.commit(&record))
+    }
+
+    /// The value in the fence's line that begins with `start`.
+    fn note<T: DeserializeOwned>(&self, start: &str) -> anyhow::Result<Option<T>> {
+        if !self.directory.is_fenced() {
+            return Ok(None);
+        }
+        let fence = self.path("snap");
+        let text = fs::read_to_string(&fence).with_context(|| format!("cannot read {}", fence.display()))?;
+        let json = text.lines().find_map(|line| line.strip_prefix(start));
+        json.map(serde_json::from_str).transpose().with_context(|| format!("{} is damaged", fence.display()))
+    }
+
+    fn record(&self, Undecided { node, plan, terms, .. }: &Undecided) -> Record {
+        let scheme = self.settings.peer_url.text.split_once("://").map_or("http", |(scheme, _)| scheme);
+        let others = terms.nodes.iter().filter(|(other, _)| *other != node);
+        let peers = others.map(|(_, address)| format!("{scheme}://{address}")).collect();
+        // If --force-new-cluster is given, stock etcd has acted on it.
+        let was_forced = self.settings.force_new_cluster;
+        Record { node_id: Some(*node), was_forced, ..Record::new(Origin::Joined, Some(plan.clone()), peers) }
+    }
+
+    /// Without its `snap` directory, stock etcd could begin an empty cluster.
+    fn lift_fence(&self) -> anyhow::Result<()> {
+        let snap = self.path(ETCD_SNAP);
+        ensure!(snap.is_dir(), "{} is missing: remove this member, and add it again", snap.display());
+        self.directory.lift_fence()
+    }
+
+    /// Deletes what an attempt has left. The member must not be undecided.
+    pub fn tidy(&self) -> anyhow::Result<()> {
+        if self.directory.state()? == State::Etcd && self.spare()?.is_some() {
+            self.clear_adapter()?;
+        }
+        Ok([self.next_wal(), self.path(NEXT), self.work()].iter().try_for_each(|dir| remove(dir))?)
+    }
+
+    /// Fails unless a fence can be set. That needs a file system that can exchange two names.
+    pub fn check_exchange(&self) -> anyhow::Result<()> {
+        let (file, dir) = (self.work().join("file"), self.work().join("dir"));
+        remove(&self.work())?;
+        create_dir(&dir)?;
+        File::create(&file)?;
+        let exchanged = renameat_with(CWD, &file, CWD, &dir, RenameFlags::EXCHANGE);
+        exchanged.with_context(|| format!("the file system of {} cannot exchange names", self.work().display()))
+    }
+}
+
+/// `dir` need not exist yet.
+pub fn check_free(dir: &Path, needed: u64) -> anyhow::Result<()> {
+    let found = dir.ancestors().find_map(|dir| rustix::fs::statvfs(dir).ok());
+    let free = found.map_or(0, |found| found.f_bavail.saturating_mul(found.f_frsize));
+    ensure!(free >= needed, "{} needs {} MiB of free space", dir.display(), needed >> 20);
+    Ok(())
+}
+
+fn unless_absent(result: io::Result<()>) -> io::Result<()> {
+    result.or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
+
+pub fn remove(dir: &Path) -> io::Result<()> {
+    unless_absent(fs::remove_dir_all(dir))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::settings::tests::load;
+
+    fn put(path: PathBuf, text: &str) {
+        create_dir(path.parent().unwrap()).unwrap();
+        fs::write(path, text).unwrap();
+    }
+
+    fn plan() -> NodePlan {
+        NodePlan { address: "a:1".into(), forms_with: vec!["a:1".into()], token: String::new() }
+    }
+
+    /// Calls `test` with the directory of an etcd member, once with and once without `--wal-dir`.
+    fn with_etcd(test: impl Fn(&Files<'_>)) {
+        for flag in ["", "--wal-dir=DIR/wal"] {
+            let dir = tempfile::tempdir().unwrap();
+            let flags = format!("--data-dir=DIR/data {flag}").replace("DIR", dir.path().to_str().unwrap());
+            let settings = load(&flags, &[]).unwrap();
+            let files = Files::of(&settings);
+            put(files.database(), "old");
+            put(files.directory.wal.join("0.wal"), "old");
+            files.renew_node(&plan()).unwrap();
+            test(&files);
+        }
+    }
+
+    fn fence(files: &Files<'_>, to: Engine) -> Undecided {
+        if to == Engine::Etcd {
+            put(files.work().join("member/snap/db"), "new");
+            put(files.work().join("member/wal/0.wal"), "new");
+            files.set_next(&files.work()).unwrap();
+        }
+        let terms = Terms { to, nodes: [(3, "a:1".into())].into() };
+        let undecided = Undecided { lineage: 1, attempt: 2, node: 3, plan: plan(), terms };
+        files.fence(&undecided).unwrap();
+        assert_eq!(files.undecided().unwrap().as_ref(), Some(&undecided));
+        undecided
+    }
+
+    /// Returns the texts of etcd's database and log, or `None` if the journal serves. The verdict is carried out twice,
+    /// as after a crash just before the last rename.
+    fn switch(files: &Files<'_>, to: Engine, verdict: &Verdict) -> Option<[String; 2]> {
+        let undecided = fence(files, to);
+        files.settle(&undecided, verdict).unwrap();
+        files.fence(&undecided).unwrap();
+        files.settle(&undecided, verdict).unwrap();
+        assert_eq!(files.undecided().unwrap(), None);
+        files.tidy().unwrap();
+        assert_eq!(files.plan().unwrap(), Some(plan()));
+        if matches!(files.directory.state().unwrap(), State::Journal(_)) {
+            return None;
+        }
+        Some([files.database(), files.directory.wal.join("0.wal")].map(|file| fs::read_to_string(file).unwrap()))
+    }
+
+    #[test]
+    fn each_verdict_leaves_one_engine_with_its_own_files() {
+        with_etcd(|files| {
+            let aborted = Verdict::Aborted(String::new());
+            assert_eq!(switch(files, Engine::Journal, &aborted).unwrap(), ["old", "old"]);
+            assert_eq!(switch(files, Engine::Journal, &Verdict::Committed), None);
+            assert!(files.renew_node(&plan()).is_err());
+            assert_eq!(switch(files, Engine::Etcd, &aborted), None);
+            assert_eq!(switch(files, Engine::Etcd, &Verdict::Committed).unwrap(), ["new", "new"]);
+            assert_eq!(switch(files, Engine::Journal, &Verdict::Committed), None);
+        });
+    }
+
+    #[test]
+    fn a_fence_that_is_deleted_before_the_verdict_is_missed() {
+        for to in [Engine::Journal, Engine::Etcd] {
+            with_etcd(|files| {
+                if to == Engine::Etcd {
+                    switch(files, Engine::Journal, &Verdict::Committed);
+                }
+                fence(files, to);
+                fs::remove_file(files.path("snap")).unwrap();
+                assert!(files.undecided().unwrap_err().to_string().contains("was deleted during a switch"));
+            });
+        }
+    }
+}

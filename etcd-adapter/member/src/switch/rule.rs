@@ -1,0 +1,314 @@
+//! The rule that decides a switch: a pure function of the entries of the journal `switch`.
+//!
+//! An *attempt* begins when every member has said `Ready` on equal terms. Its id is the position of the last of these
+//! entries. It commits when all members have said `Checked` with equal hashes, and is aborted by any `Abort` before
+//! that. All members read the same entries in the same order, so they reach the same verdict. A verdict never changes.
+//!
+//! Any entry may arrive twice or late, because a member repeats an append whose outcome is unknown. A late step names
+//! an attempt that has ended, and is ignored. A late `Ready` may begin an attempt, but no engine stops before every
+//! member has joined that attempt.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use crate::settings::Engine;
+
+/// The id of a member's journal node. It identifies the member in a switch.
+pub type Node = u64;
+
+/// What the members must agree on.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Terms {
+    pub to: Engine,
+    /// All members, each with its peer address.
+    pub nodes: BTreeMap<Node, String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Entry {
+    Ready { node: Node, terms: Terms },
+    Step { attempt: u64, node: Node, step: Step },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Step {
+    /// The member is still ready, and stops its engine once all have joined.
+    Joined,
+    /// A heartbeat.
+    Alive,
+    /// The member's engine has stopped cleanly. `index` is the last Raft entry in etcd's database; 0 on the way back.
+    Stopped {
+        index: u64,
+    },
+    /// The importer has published the journal with this id.
+    Imported {
+        journal: u64,
+    },
+    /// The member holds the new engine's data, and its fence names the attempt.
+    Checked {
+        hash: String,
+    },
+    Abort {
+        why: String,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    Committed,
+    Aborted(String),
+}
+
+/// The last step that a member's process has taken in an attempt. A process that starts has no part in any attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Done {
+    Joined,
+    Stopped,
+    Imported,
+    Checked,
+}
+
+/// What a member does next.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Action {
+    Stop,
+    Import,
+    /// Prepare the new engine's data, set the fence, and then say `Checked`.
+    Check,
+    End(Verdict),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Attempt {
+    pub id: u64,
+    pub terms: Terms,
+    pub joined: BTreeSet<Node>,
+    pub stopped: BTreeMap<Node, u64>,
+    pub imported: Option<u64>,
+    checked: BTreeMap<Node, String>,
+    pub verdict: Option<Verdict>,
+}
+
+impl Attempt {
+    /// The next action of a member. `None` while it must wait for the others.
+    pub fn next(&self, node: Node, done: Done) -> Option<Action> {
+        if let Some(verdict) = &self.verdict {
+            return Some(Action::End(verdict.clone()));
+        }
+        match done {
+            Done::Joined => self.have_all_joined().then_some(Action::Stop),
+            Done::Checked => None,
+            _ if self.stopped.len() < self.terms.nodes.len() => None,
+            _ if self.terms.to == Engine::Etcd || self.imported.is_some() => Some(Action::Check),
+            Done::Stopped if self.importer() == Some(node) => Some(Action::Import),
+            Done::Stopped | Done::Imported => None,
+        }
+    }
+
+    /// The member with the highest index. Its database has every acknowledged write, because etcd answers only after
+    /// it has applied a write, and a clean stop writes all that was applied.
+    pub fn importer(&self) -> Option<Node> {
+        self.stopped.iter().max_by_key(|(node, index)| (**index, **node)).map(|(node, _)| *node)
+    }
+
+    fn have_all_joined(&self) -> bool {
+        self.joined.len() == self.terms.nodes.len()
+    }
+
+    fn apply(&mut self, node: Node, step: Step) {
+        let address = self.terms.nodes.get(&node);
+        match step {
+            _ if self.verdict.is_some() => {}
+            // Any node may abort, because the members of an old attempt may all have been replaced.
+            Step::Abort { why } => {
+                self.verdict = Some(Verdict::Aborted(format!("{}: {why}", address.map_or("a new member", |it| it))));
+            }
+            _ if address.is_none() => {}
+            Step::Joined => drop(self.joined.insert(node)),
+            Step::Alive => {}
+            Step::Stopped { index } => drop(self.stopped.entry(node).or_insert(index)),
+            Step::Imported { journal } => self.imported = self.imported.or(Some(journal)),
+            Step::Checked { hash } if self.checked.values().any(|other| *other != hash) => {
+                self.verdict = Some(Verdict::Aborted("the members' hashes differ".into()));
+            }
+            Step::Checked { hash } => {
+                self.checked.insert(node, hash);
+                if self.checked.len() == self.terms.nodes.len() {
+                    self.verdict = Some(Verdict::Committed);
+                }
+            }
+        }
+    }
+}
+
+/// The result of the entries so far.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Rule {
+    /// The members that have said `Ready` since the last attempt.
+    ready: BTreeMap<Node, Terms>,
+    /// The last attempt, and the earlier ones that paused the cluster. A fenced member may ask for those at any time.
+    attempts: BTreeMap<u64, Attempt>,
+}
+
+impl Rule {
+    pub fn apply(&mut self, position: u64, entry: Entry) {
+        match entry {
+            Entry::Ready { .. } if self.open().is_some() => {}
+            Entry::Ready { node, terms } => {
+                self.ready.insert(node, terms.clone());
+                if terms.nodes.contains_key(&node) && self.not_ready(&terms).is_empty() {
+                    self.begin(position, terms);
+                }
+            }
+            Entry::Step { attempt, node, step } => {
+                if let Some(attempt) = self.attempts.get_mut(&attempt) {
+                    attempt.apply(node, step);
+                }
+            }
+        }
+    }
+
+    fn begin(&mut self, id: u64, terms: Terms) {
+        self.ready.clear();
+        self.attempts.retain(|_, attempt| attempt.have_all_joined());
+        let (joined, stopped, checked) = Default::default();
+        self.attempts.insert(id, Attempt { id, terms, joined, stopped, imported: None, checked, verdict: None });
+    }
+
+    /// The members that have not said `Ready` on these terms.
+    pub fn not_ready(&self, terms: &Terms) -> Vec<Node> {
+        terms.nodes.keys().copied().filter(|node| self.ready.get(node) != Some(terms)).collect()
+    }
+
+    /// The attempt that has no verdict yet. There is at most one.
+    pub fn open(&self) -> Option<&Attempt> {
+        self.attempts.values().next_back().filter(|attempt| attempt.verdict.is_none())
+    }
+
+    /// `None` if the attempt has not begun, or was aborted before all members had joined it.
+    pub fn attempt(&self, id: u64) -> Option<&Attempt> {
+        self.attempts.get(&id)
+    }
+
+    /// Whether these nodes have ever taken over from etcd, or handed back to it.
+    pub fn has_committed(&self) -> bool {
+        self.attempts.values().any(|attempt| attempt.verdict == Some(Verdict::Committed))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn terms(to: Engine) -> Terms {
+        Terms { to, nodes: (1..=3).map(|node| (node, format!("m{node}"))).collect() }
+    }
+
+    fn step(attempt: u64, node: Node, step: Step) -> Entry {
+        Entry::Step { attempt, node, step }
+    }
+
+    fn ready(node: Node) -> Entry {
+        Entry::Ready { node, terms: terms(Engine::Journal) }
+    }
+
+    fn checked(attempt: u64, node: Node, hash: &str) -> Entry {
+        step(attempt, node, Step::Checked { hash: hash.into() })
+    }
+
+    fn abort(attempt: u64, node: Node) -> Entry {
+        step(attempt, node, Step::Abort { why: "no".into() })
+    }
+
+    /// Begins an attempt, and lets all members join it.
+    fn begin(rule: &mut Rule, id: u64) {
+        (1..=3).for_each(|node| rule.apply(id - 3 + node, ready(node)));
+        (1..=3).for_each(|node| rule.apply(id + node, step(id, node, Step::Joined)));
+    }
+
+    /// Applies the entries in every order. `check` gets each prefix of each order, with the rule before and after it.
+    fn in_all_orders(rule: &Rule, done: &mut Vec<Entry>, left: &[Entry], check: &dyn Fn(&[Entry], &Rule, &Rule)) {
+        for next in 0..left.len() {
+            let (mut after, mut left) = (rule.clone(), left.to_vec());
+            let entry = left.remove(next);
+            after.apply(100 + done.len() as u64, entry.clone());
+            done.push(entry);
+            check(done, rule, &after);
+            in_all_orders(&after, done, &left, check);
+            done.pop();
+        }
+    }
+
+    fn verdict(rule: &Rule, id: u64) -> Option<Verdict> {
+        rule.attempt(id).unwrap().verdict.clone()
+    }
+
+    /// One `Checked` is repeated after an unknown outcome, and two entries of an aborted attempt arrive late.
+    #[test]
+    fn only_all_checks_before_any_abort_commit_in_all_orders() {
+        let mut rule = Rule::default();
+        begin(&mut rule, 10);
+        [checked(10, 1, "a"), checked(10, 2, "a"), abort(10, 1)].into_iter().for_each(|entry| rule.apply(15, entry));
+        begin(&mut rule, 20);
+        let all = [checked(20, 1, "a"), checked(20, 2, "a"), checked(20, 3, "a")];
+        let others = [checked(20, 1, "a"), abort(20, 3), checked(10, 3, "a"), abort(10, 2)];
+        in_all_orders(&rule, &mut Vec::new(), &[&all[..], &others].concat(), &|done, before, after| {
+            let in_time = done.split(|entry| *entry == abort(20, 3)).next().unwrap();
+            let expected = if all.iter().all(|entry| in_time.contains(entry)) {
+                Some(Verdict::Committed)
+            } else {
+                (in_time.len() < done.len()).then(|| Verdict::Aborted("m3: no".into()))
+            };
+            assert_eq!(verdict(after, 20), expected, "{done:?}");
+            assert_eq!(after.attempt(10), before.attempt(10), "{done:?}");
+        });
+    }
+
+    #[test]
+    fn differing_hashes_and_strangers_commit_in_no_order() {
+        let mut rule = Rule::default();
+        begin(&mut rule, 10);
+        let entries = [checked(10, 1, "a"), checked(10, 2, "a"), checked(10, 3, "b"), checked(10, 4, "a")];
+        in_all_orders(&rule, &mut Vec::new(), &entries, &|done, _, after| {
+            assert!(!after.has_committed(), "{done:?}");
+            assert!(done.len() < entries.len() || after.open().is_none(), "{done:?}");
+        });
+    }
+
+    #[test]
+    fn late_ready_entries_change_no_verdict_in_any_order() {
+        let mut rule = Rule::default();
+        begin(&mut rule, 10);
+        (1..=2).for_each(|node| rule.apply(15, checked(10, node, "a")));
+        let entries = [checked(10, 3, "a"), abort(10, 1), ready(1), ready(2), ready(3), ready(3)];
+        in_all_orders(&rule, &mut Vec::new(), &entries, &|done, before, after| {
+            assert!(verdict(before, 10).is_none() || verdict(before, 10) == verdict(after, 10), "{done:?}");
+            let later = after.open().filter(|attempt| attempt.id != 10);
+            assert!(later.is_none_or(|attempt| attempt.next(1, Done::Joined).is_none()), "{done:?}");
+        });
+    }
+
+    #[test]
+    fn an_attempt_needs_all_members_on_equal_terms() {
+        let mut rule = Rule::default();
+        rule.apply(1, ready(1));
+        rule.apply(2, ready(2));
+        rule.apply(3, Entry::Ready { node: 3, terms: terms(Engine::Etcd) });
+        rule.apply(4, ready(4));
+        assert_eq!((rule.open(), rule.not_ready(&terms(Engine::Journal))), (None, vec![3]));
+        rule.apply(5, ready(3));
+        assert_eq!(rule.open().map(|attempt| attempt.id), Some(5));
+    }
+
+    #[test]
+    fn the_furthest_member_imports_once_all_have_stopped() {
+        let mut rule = Rule::default();
+        begin(&mut rule, 10);
+        let stops = [(1, 670), (2, 672), (3, 670)].map(|(node, index)| step(10, node, Step::Stopped { index }));
+        in_all_orders(&rule, &mut Vec::new(), &stops, &|done, _, after| {
+            let actions = [1, 2, 3].map(|node| after.attempt(10).unwrap().next(node, Done::Stopped));
+            assert_eq!(actions, [None, (done.len() == 3).then_some(Action::Import), None]);
+        });
+    }
+}

@@ -1,0 +1,310 @@
+//! One member's part in an attempt: join, stop, import, check, fence, and carry out the verdict.
+
+use std::convert::Infallible;
+use std::fs::File;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, bail, ensure};
+use journal_client::Cluster;
+use serde::de::DeserializeOwned;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::files::{Files, Undecided};
+use super::job::{self, Job, Order};
+use super::reader::Reader;
+use super::rule::{Action, Done, Entry, Node, Step, Terms, Verdict};
+use crate::context::Member;
+use crate::settings::Engine;
+use crate::stock::{Handle, Hash, Pages, Stock, beside};
+
+/// The text of `switch-tried` until the attempt has ended.
+pub const UNDER_WAY: &str = "an attempt is under way";
+/// Interval between a member's heartbeats.
+const ALIVE_EVERY: Duration = Duration::from_secs(1);
+/// An attempt is aborted if a member has been silent for this long.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
+/// How long etcd's leader waits for its followers to stop. If one still runs, the leader first tries to hand over to
+/// it, which takes 7 s.
+const FOLLOWERS_MAX: Duration = Duration::from_secs(3);
+/// Time limit for a call to the nodes that the member can do without.
+const OPTIONAL_MAX: Duration = Duration::from_secs(2);
+/// Pause between two attempts to open the journal `switch` for a verdict.
+const OPEN_AGAIN: Duration = Duration::from_millis(200);
+
+/// An attempt that this member is ready for.
+pub struct Part<'a> {
+    pub member: &'a Arc<Member>,
+    pub files: Files<'a>,
+    pub cluster: Cluster,
+    pub reader: Arc<Reader>,
+    pub attempt: u64,
+    pub node: Node,
+    pub terms: Terms,
+}
+
+/// What a member has learned from its etcd just before the stop.
+#[derive(Default)]
+pub struct LastSeen {
+    hash: Hash,
+    is_leader: bool,
+}
+
+fn reached(step: &str, attempt: u64) {
+    tracing::info!(attempt, "switch: {step}");
+}
+
+impl Part<'_> {
+    /// Returns once all members have joined. The engine serves meanwhile, so a failure costs no pause.
+    pub async fn join(&self, stock: Option<&Handle>) -> anyhow::Result<LastSeen> {
+        let join = async {
+            reached("joining", self.attempt);
+            let mut last = LastSeen::default();
+            if let Some(stock) = stock {
+                last.hash = stock.hash().await.context("etcd does not hash its data")?;
+            }
+            self.say(Step::Joined).await;
+            ensure!(self.next(Done::Joined).await? == Action::Stop, "the attempt has ended");
+            if let Some(stock) = stock {
+                last.is_leader = stock.status().await?.is_leader;
+            }
+            self.files.set_tried(UNDER_WAY).context("cannot write switch-tried")?;
+            Ok(last)
+        };
+        let joined = self.guarded(join).await;
+        if let Err(error) = &joined {
+            self.try_to_abort(error).await;
+        }
+        joined
+    }
+
+    /// The pause. Afterwards no engine runs, and the directory says what comes next.
+    pub async fn switch(&self, stock: Option<Stock>, last: LastSeen) -> anyhow::Result<()> {
+        let (member, began) = (self.member, Instant::now());
+        member.set_switch_status(&format!("to {} is under way", self.terms.to));
+        // Nothing interrupts the stop, because a roll-back must not start the engine while it still runs.
+        let stopped = tokio::select! {
+            stopped = self.stop(stock, last.is_leader) => stopped,
+            never = self.beat() => match never {},
+        };
+        let _pages = Pages::open(member)?;
+        let steps = async {
+            let (index, _lock) = stopped?;
+            self.say(Step::Stopped { index }).await;
+            reached("stopped", self.attempt);
+            self.prepare(last.hash).await
+        };
+        let ended = tokio::select! {
+            biased;
+            ended = self.guarded(steps) => ended,
+            () = sleep(member.settings.switch_pause_max.saturating_sub(began.elapsed())) => {
+                Err(anyhow!("the pause has reached ETCD_SWITCH_PAUSE_MAX"))
+            }
+            () = member.stop.cancelled() => Err(anyhow!("the member was stopped")),
+        };
+        let error = match ended {
+            Ok(undecided) => return settle(member, &self.cluster, &undecided, &Verdict::Committed).await,
+            Err(error) => error,
+        };
+        // A member without a fence restarts its engine now, and tells the others afterwards. It never says `Checked`
+        // for this attempt, so the attempt cannot commit. A fenced member must first read the verdict.
+        give_up(&self.files, &format!("{error:#}"));
+        if member.stop.is_cancelled() {
+            self.try_to_abort(&error).await;
+        }
+        Ok(())
+    }
+
+    /// Returns the index of etcd's database, and a lock that keeps any etcd from opening it.
+    async fn stop(
+        &self,
+        stock: Option<Stock>,
+        is_leader: bool,
+    ) -> anyhow::Result<(u64, Option<etcd_file::Reader<File>>)> {
+        reached("stopping", self.attempt);
+        let Some(mut stock) = stock else {
+            // The stop need not be clean, because the journal has every write that the adapter has acknowledged.
+            self.member.adapter.stop().await;
+            return Ok((0, None));
+        };
+        stock.close();
+        if is_leader {
+            let others = self.terms.nodes.len() - 1;
+            let stopped = self.reader.until(|seen| {
+                let attempt = seen.rule.attempt(self.attempt)?;
+                (attempt.stopped.len() == others || attempt.verdict.is_some()).then_some(())
+            });
+            let _ = timeout(FOLLOWERS_MAX, stopped).await;
+        }
+        stock.stop().await?;
+        let database = etcd_file::Reader::open(&self.files.database()).context("cannot read etcd's database")?;
+        Ok((database.index, Some(database)))
+    }
+
+    /// Returns the content of the fence if the attempt has committed.
+    async fn prepare(&self, etcd: Hash) -> anyhow::Result<Undecided> {
+        let (lineage, attempt, node) = (self.reader.lineage, self.attempt, self.node);
+        let plan = self.files.plan()?.context("this member has no node")?;
+        let (undecided, mut done) =
+            (Undecided { lineage, attempt, node, plan, terms: self.terms.clone() }, Done::Stopped);
+        loop {
+            done = match self.next(done).await? {
+                Action::Import => self.import().await.map(|()| Done::Imported)?,
+                Action::Check => self.check(etcd, &undecided).await.map(|()| Done::Checked)?,
+                Action::End(Verdict::Committed) if done == Done::Checked => return Ok(undecided),
+                Action::End(Verdict::Aborted(why)) => bail!(why),
+                action => bail!("the rule has asked for {action:?} after {done:?}"),
+            };
+        }
+    }
+
+    async fn import(&self) -> anyhow::Result<()> {
+        reached("importing", self.attempt);
+        check_spare(&self.reader)?;
+        let journal = self.job(Job::Import).await.context("the import has failed")?;
+        self.say(Step::Imported { journal }).await;
+        reached("imported", self.attempt);
+        Ok(())
+    }
+
+    async fn check(&self, etcd: Hash, undecided: &Undecided) -> anyhow::Result<()> {
+        reached("checking", self.attempt);
+        let Undecided { lineage, attempt, .. } = *undecided;
+        let job = match self.terms.to {
+            Engine::Etcd => Job::Export { etcdutl: etcdutl()?, token: format!("switch-{lineage:x}-{attempt}") },
+            Engine::Journal => {
+                let journal = self.reader.until(|seen| seen.rule.attempt(attempt)?.imported).await?;
+                Job::Check { journal, etcd }
+            }
+        };
+        let hash = self.job(job).await.context("the check has failed")?;
+        reached("fencing", attempt);
+        // The fence comes first. So when the attempt commits, no member can start the old engine any more.
+        self.files.fence(undecided).context("cannot set the fence")?;
+        self.say(Step::Checked { hash }).await;
+        reached("checked", attempt);
+        Ok(())
+    }
+
+    async fn job<T: DeserializeOwned>(&self, job: Job) -> anyhow::Result<T> {
+        job::run(self.member, Order { job, node: self.node, nodes: self.terms.nodes.clone() }).await
+    }
+
+    fn entry(&self, step: Step) -> Entry {
+        Entry::Step { attempt: self.attempt, node: self.node, step }
+    }
+
+    async fn say(&self, step: Step) {
+        self.reader.say(&self.entry(step)).await;
+    }
+
+    /// If this fails, the others abort after `SILENCE_MAX`.
+    async fn try_to_abort(&self, error: &anyhow::Error) {
+        let _ = timeout(OPTIONAL_MAX, self.say(Step::Abort { why: format!("{error:#}") })).await;
+    }
+
+    async fn next(&self, done: Done) -> anyhow::Result<Action> {
+        self.reader.until(|seen| seen.rule.attempt(self.attempt)?.next(self.node, done)).await
+    }
+
+    /// Runs steps with heartbeats. Cancels them when the attempt is aborted, or a member is silent.
+    async fn guarded<T>(&self, steps: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+        let aborted = self.reader.until(|seen| match seen.rule.attempt(self.attempt).map(|it| &it.verdict) {
+            None => Some("another attempt has begun".to_owned()),
+            Some(Some(Verdict::Aborted(why))) => Some(why.clone()),
+            Some(_) => None,
+        });
+        tokio::select! {
+            biased;
+            why = aborted => Err(anyhow!(why?)),
+            ended = steps => ended,
+            address = self.silent() => Err(anyhow!("{address} has been silent for {SILENCE_MAX:?}")),
+            never = self.beat() => match never {},
+        }
+    }
+
+    async fn beat(&self) -> Infallible {
+        loop {
+            sleep(ALIVE_EVERY).await;
+            self.say(Step::Alive).await;
+        }
+    }
+
+    /// Returns the address of a member that has fallen silent.
+    async fn silent(&self) -> &str {
+        sleep(SILENCE_MAX).await;
+        loop {
+            let heard = self.reader.seen.borrow().heard.clone();
+            let is_silent = |node: &Node| heard.get(node).is_none_or(|at| at.elapsed() >= SILENCE_MAX);
+            if let Some((_, address)) = self.terms.nodes.iter().find(|(node, _)| is_silent(node)) {
+                return address;
+            }
+            sleep(ALIVE_EVERY / 4).await;
+        }
+    }
+}
+
+pub fn etcdutl() -> anyhow::Result<PathBuf> {
+    beside("etcdutl").context("there is no etcdutl beside this program")
+}
+
+/// Records why this member ends its part in an attempt.
+pub fn give_up(files: &Files<'_>, why: &str) {
+    tracing::warn!("the switch is given up: {why}");
+    // The file exists already, so only the reason is lost if the disk is full.
+    let _ = files.set_tried(why);
+}
+
+/// Fails unless the nodes hold at most the import of an aborted attempt, which may be deleted. That this member's
+/// directory is etcd's does not prove it, because the directory may come from a backup.
+pub fn check_spare(reader: &Reader) -> anyhow::Result<()> {
+    ensure!(!reader.seen.borrow().rule.has_committed(), "these nodes have already taken part in a switch");
+    Ok(())
+}
+
+/// Gets the verdict of the attempt that the fence names, and carries it out. Waits for as long as that takes.
+pub async fn decide(member: &Member, undecided: &Undecided) -> anyhow::Result<()> {
+    let Undecided { lineage, attempt, node, ref terms, .. } = *undecided;
+    let waits_for = |why: &str| member.set_switch_status(&format!("to {} waits for the verdict{why}", terms.to));
+    let why = Files::of(&member.settings).why_tried().filter(|why| why != UNDER_WAY);
+    let step = Step::Abort { why: why.unwrap_or_else(|| "the member was restarted".into()) };
+    let abort = Entry::Step { attempt, node, step };
+    waits_for("");
+    loop {
+        let cluster = member.cluster(terms.nodes.values().cloned().collect())?;
+        let read = async {
+            let reader = Reader::open(&cluster).await;
+            let reader =
+                reader.context("a majority of the members must run this program; if it is lost, see drop-in.md")?;
+            ensure!(
+                reader.lineage == lineage,
+                "the other members have forgotten it: remove this member, and add it again"
+            );
+            // The member's own `Checked` may have been lost, so nothing else might end the attempt. An `Abort` that
+            // comes too late is ignored.
+            reader.say_once(&abort).await?;
+            reader.until(|seen| seen.rule.attempt(attempt)?.verdict.clone()).await
+        };
+        match read.await {
+            Ok(verdict) => return settle(member, &cluster, undecided, &verdict).await,
+            Err(error) => waits_for(&format!(": {error}")),
+        }
+        sleep(OPEN_AGAIN).await;
+    }
+}
+
+async fn settle(member: &Member, cluster: &Cluster, undecided: &Undecided, verdict: &Verdict) -> anyhow::Result<()> {
+    let (files, attempt) = (Files::of(&member.settings), undecided.attempt);
+    match verdict {
+        Verdict::Committed => reached("committed", attempt),
+        Verdict::Aborted(why) => give_up(&files, why),
+    }
+    if *verdict == Verdict::Committed && undecided.terms.to == Engine::Etcd {
+        // So that no adapter that is started later serves it. Every member holds its data now, and tries this.
+        let _ = timeout(OPTIONAL_MAX, job::delete(cluster, member.journal_name()?.as_str())).await;
+    }
+    files.settle(undecided, verdict).context("cannot move the member's files after the switch")?;
+    reached("settled", attempt);
+    Ok(())
+}

@@ -1,0 +1,87 @@
+//! Takes over the directory of a single etcd member without stock etcd. No engine serves meanwhile.
+//!
+//! The journal is filled on a spare node, while etcd's files stay as they are. So a takeover that is interrupted begins
+//! anew, and stock etcd may serve in between. The fence commits it, and a later start completes what follows.
+
+use std::fs::File;
+use std::io::BufReader;
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use etcd_file::{Reader, Tail, Unreadable};
+use etcd_recovery::metrics::now_ms;
+use etcd_recovery::transfer::{Content, Destination};
+use etcd_replica::store::{RocksOptions, Store};
+use journal_client::FillingKind;
+use tokio::time::timeout;
+
+use super::files::Files;
+use crate::begin::wait_for_cluster;
+use crate::context::Member;
+use crate::directory::{NodePlan, Origin, Record};
+use crate::stock::{PROGRAM, Pages};
+
+/// How long the new node may take to form its cluster. It waits for no other node.
+const FORMED_MAX: Duration = Duration::from_secs(60);
+
+/// Imports etcd's database and log, and commits the directory to the journal.
+pub async fn take_over(member: &Member) -> anyhow::Result<()> {
+    let (files, _pages) = (Files::of(&member.settings), Pages::open(member)?);
+    let stock = member.program.with_file_name(PROGRAM);
+    let advice = format!("put the etcd that ran here at {}. Nothing was changed", stock.display());
+    let unreadable = |error: Unreadable| match error {
+        Unreadable::AuthInLog => anyhow::anyhow!("only etcd can apply the last requests in its log: {advice}"),
+        error => anyhow::anyhow!("cannot read etcd's files in {}: {error}", member.directory.root.display()),
+    };
+    // The reader locks the database until the fence is set, so no etcd writes to it meanwhile.
+    let mut reader = Reader::open(&files.database()).map_err(unreadable)?;
+    let members = reader.members().map_err(unreadable)?;
+    let count = members.len();
+    ensure!(count <= 1, "this directory belongs to an etcd cluster of {count} members: {advice}");
+    let log = |reader: &Reader<File>| Tail::<BufReader<File>>::open(&member.directory.wal, reader).map_err(unreadable);
+    let mut newer = log(&reader)?;
+    newer.try_for_each(|command| command.map(drop)).map_err(unreadable)?;
+    // With a second member, the cluster could go on without this one, and there would be two histories.
+    let ([only], false) = (&members[..], newer.changes_members) else {
+        bail!("this directory belongs to an etcd cluster whose members were changing: {advice}");
+    };
+    // A member that was removed from a cluster of two lists only the other one, which goes on serving.
+    ensure!(newer.member == Some(only.id), "this member is not in its etcd cluster's member list. Nothing was changed");
+
+    tracing::info!(engine = "none", "taking over etcd's data");
+    member.set_switch_status("imports etcd's data");
+    let address = only.address().unwrap_or(&member.settings.address).to_owned();
+    let plan = NodePlan { forms_with: vec![address.clone()], address, token: "takeover".into() };
+    files.check_exchange()?;
+    member.node.stop().await;
+    files.renew_node(&plan)?;
+    member.node.start(&plan)?;
+    let fill = async {
+        let (store, newer) = (Store::rocks(&files.work().join("store"), &RocksOptions::default())?, log(&reader)?);
+        let content = Content::read(&mut reader, Some(newer), store, &mut |_, _| ()).await;
+        let mut content = content.context("cannot read etcd's files")?;
+        content.members = members.clone();
+        let formed = timeout(FORMED_MAX, wait_for_cluster(member)).await;
+        let cluster = formed.context("the node does not start: see its errors above")??;
+        let node = member.directory.node_file()?.context("the node's file is gone")?.node_id.0;
+        let destination = Destination::new(cluster, member.journal_name()?, FillingKind::Import);
+        destination.publish(&mut content, now_ms(), &mut |_, _| ()).await?;
+        anyhow::Ok((node, content.summary()))
+    };
+    let (node, summary) = tokio::select! {
+        biased;
+        error = member.node.failed() => return Err(error),
+        filled = fill => filled?,
+    };
+    files.clear_adapter().context("cannot empty the adapter's directory")?;
+    // With one member, --force-new-cluster has nothing to do, now or after members have been added.
+    let was_forced = member.settings.force_new_cluster;
+    files.take_over(&Record {
+        node_id: Some(node),
+        was_forced,
+        ..Record::new(Origin::Joined, Some(plan), Vec::new())
+    })?;
+    member.set_switch_status("");
+    tracing::info!("etcd's data is taken over: {summary}");
+    Ok(())
+}

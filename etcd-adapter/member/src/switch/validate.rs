@@ -1,0 +1,373 @@
+//! Finds out whether the cluster may switch, while its engine serves. Nothing here pauses a client.
+//!
+//! Each round checks all conditions in turn. The first that fails is what the member waits for.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, bail, ensure};
+use futures::future::join_all;
+use journal_client::{Cluster, NodeStatus};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::files::{Files, check_free};
+use super::job::{self, Job, Order};
+use super::reader::{self, Reader};
+use super::rule::{Entry, Node, Step, Terms};
+use super::steps::{self, LastSeen, Part};
+use crate::context::Member;
+use crate::directory::NodePlan;
+use crate::settings::Engine;
+use crate::stock::{self, Handle};
+
+/// Bounds on the pause between two rounds. Between them it is a tenth of `ETCD_SWITCH_AFTER`.
+const ROUND_MIN: Duration = Duration::from_millis(250);
+const ROUND_MAX: Duration = Duration::from_secs(2);
+/// A spare node is renewed once another member's node has been outside its cluster for this long. Forming takes a
+/// fraction of it.
+const APART_MAX: Duration = Duration::from_secs(5);
+/// An estimate that allows the switch counts for this long.
+const ESTIMATE_LASTS: Duration = Duration::from_secs(600);
+/// The next rehearsal waits at least this many times as long as the last one took, to leave the machine to the clients.
+const REHEARSAL_REST: u32 = 4;
+/// A switch needs room for this many copies of the data, and for this many bytes more. The copies are a temporary
+/// store, and the journal with the adapter's store, or etcd's snapshot with its new database.
+const COPIES: u64 = 3;
+const SPARE_BYTES: u64 = 256 << 20;
+
+/// Returns when all members have joined an attempt. Never returns while the member has the engine that it wants.
+pub async fn until_all_have_joined(member: &Arc<Member>, stock: Option<Handle>) -> (Part<'_>, LastSeen) {
+    let from = if stock.is_some() { Engine::Etcd } else { Engine::Journal };
+    let mut validation =
+        Validation { member, files: Files::of(&member.settings), from, stock, known: Known::default() };
+    let pause = (member.settings.switch_after / 10).clamp(ROUND_MIN, ROUND_MAX);
+    member.set_switch_status("");
+    validation.end_attempt(pause).await;
+    if member.settings.engine == from {
+        return std::future::pending().await;
+    }
+    loop {
+        let why = match validation.round(pause).await {
+            Err(why) => why,
+            Ok(None) => continue,
+            Ok(Some(part)) => match part.join(validation.stock.as_ref()).await {
+                Ok(last) => return (part, last),
+                Err(why) => why,
+            },
+        };
+        validation.waits(&format!("{why:#}"));
+        sleep(pause).await;
+    }
+}
+
+struct Validation<'a> {
+    member: &'a Arc<Member>,
+    files: Files<'a>,
+    from: Engine,
+    stock: Option<Handle>,
+    known: Known,
+}
+
+/// What a round keeps for the next ones.
+#[derive(Default)]
+struct Known {
+    /// The healthy cluster, and since when it has been like this.
+    healthy: Option<(Healthy, Instant)>,
+    /// The client of the spare nodes that this process is forming.
+    forming: Option<Cluster>,
+    apart_since: Option<Instant>,
+    /// The journal `switch`, with the id of its cluster.
+    opened: Option<(String, Cluster, Arc<Reader>)>,
+    /// The seconds of the pause, and until when that result counts.
+    estimate: Option<(Result<f64, String>, Instant)>,
+}
+
+#[derive(Clone, PartialEq, Eq)]
+struct Healthy {
+    /// The cluster's id, and its members' ids and addresses.
+    basis: String,
+    addresses: Vec<String>,
+    own: String,
+}
+
+impl<'a> Validation<'a> {
+    /// Tells the others that this member has rolled back without a fence, or was restarted. Gives up if the operator
+    /// deletes `switch-tried`, because the nodes may never find a majority again.
+    async fn end_attempt(&self, pause: Duration) {
+        while let Some(why) = self.files.why_tried() {
+            if self.member.settings.engine != self.from {
+                self.waits(&self.tried(&why));
+            }
+            match self.abort(why).await {
+                Ok(()) => return,
+                Err(error) => tracing::debug!("cannot abort the last attempt yet: {error:#}"),
+            }
+            sleep(pause).await;
+        }
+    }
+
+    async fn abort(&self, why: String) -> anyhow::Result<()> {
+        let (node, cluster) = self.own_node()?;
+        let reader = Reader::open(&cluster).await?;
+        let open = reader.seen.borrow().rule.open().map(|attempt| attempt.id);
+        if let Some(attempt) = open {
+            reader.say_once(&Entry::Step { attempt, node, step: Step::Abort { why } }).await?;
+            reader.until(|seen| seen.rule.open().is_none_or(|open| open.id != attempt).then_some(())).await?;
+        }
+        if self.from == Engine::Etcd && steps::check_spare(&reader).is_ok() {
+            // Only to free the space. The next import deletes that journal too.
+            let _ = job::delete(&cluster, self.member.journal_name()?.as_str()).await;
+        }
+        Ok(())
+    }
+
+    /// The id of this member's node, and a client that begins with that node.
+    fn own_node(&self) -> anyhow::Result<(Node, Cluster)> {
+        let file = self.member.directory.node_file()?.context("this member has no node: remove it first")?;
+        Ok((file.node_id.0, self.member.cluster(vec![self.member.settings.address.clone()])?))
+    }
+
+    fn waits(&self, why: &str) {
+        self.member.set_switch_status(&format!("to {} waits: {why}", self.member.settings.engine));
+    }
+
+    fn tried(&self, why: &str) -> String {
+        format!("the last attempt has failed ({why}): delete {} to try again", self.files.tried().display())
+    }
+
+    /// Returns `None` if this member is ready, and the others are not. It has then waited for `pause`.
+    async fn round(&mut self, pause: Duration) -> anyhow::Result<Option<Part<'a>>> {
+        let member = self.member;
+        let healthy = self.stable().await?;
+        let statuses = self.nodes(&healthy).await?;
+        let own = statuses.get(&healthy.own).context("this member's node is not listed")?;
+        let nodes: BTreeMap<Node, String> = statuses.iter().map(|(at, status)| (status.node_id, at.clone())).collect();
+        let (node, terms) = (own.node_id, Terms { to: member.settings.engine, nodes });
+        let (cluster, reader) = self.open(&own.cluster_id, &healthy).await?;
+        if self.from == Engine::Journal {
+            check_journals(&cluster, member.journal_name()?.as_str()).await?;
+        }
+        let seconds = self.estimate(node, &terms, &reader).await?;
+
+        let rule = reader.seen.borrow().rule.clone();
+        let Some(open) = rule.open() else {
+            let missing = rule.not_ready(&terms);
+            if missing.contains(&node) {
+                reader.say_once(&Entry::Ready { node, terms: terms.clone() }).await?;
+            } else if let Some(address) = missing.first().and_then(|node| terms.nodes.get(node)) {
+                self.waits(&format!("{address} is not ready for it"));
+            }
+            let _ = timeout(pause, reader.until(|seen| seen.rule.open().map(drop))).await;
+            return Ok(None);
+        };
+        // An earlier process of this member may have stopped its engine for this attempt, and the engine has run since.
+        if open.terms != terms || open.joined.contains(&node) {
+            let step = Step::Abort { why: "the member was restarted, or the cluster has changed".into() };
+            reader.say_once(&Entry::Step { attempt: open.id, node, step }).await?;
+            bail!("an outdated attempt was aborted");
+        }
+        tracing::info!(attempt = open.id, estimate_s = seconds, "all members are ready to switch to {}", terms.to);
+        Ok(Some(Part { member, files: Files::of(&member.settings), cluster, reader, attempt: open.id, node, terms }))
+    }
+
+    /// Fails unless the cluster has been healthy and unchanged for `ETCD_SWITCH_AFTER`.
+    async fn stable(&mut self) -> anyhow::Result<Healthy> {
+        let before = self.known.healthy.take();
+        let healthy = match &self.stock {
+            Some(stock) => etcd_is_healthy(stock, &self.member.settings.address).await?,
+            None => self.journal_is_healthy().await?,
+        };
+        let since = before.filter(|(before, _)| *before == healthy).map(|(_, since)| since);
+        if since.is_none() {
+            self.known.forming = None;
+        }
+        let since = since.unwrap_or_else(Instant::now);
+        self.known.healthy = Some((healthy.clone(), since));
+        if let Some(why) = self.files.why_tried() {
+            bail!(self.tried(&why));
+        }
+        // At a restart, stock etcd would make a cluster of its own out of each member.
+        ensure!(!self.member.settings.force_new_cluster || healthy.addresses.len() == 1, "remove --force-new-cluster");
+        let after = self.member.settings.switch_after;
+        ensure!(
+            since.elapsed() >= after,
+            "the cluster must be healthy and unchanged for {after:?} (ETCD_SWITCH_AFTER)"
+        );
+        Ok(healthy)
+    }
+
+    async fn journal_is_healthy(&self) -> anyhow::Result<Healthy> {
+        ensure!(stock::beside(stock::PROGRAM).is_some(), "there is no {} beside this program", stock::PROGRAM);
+        steps::etcdutl()?;
+        ensure!(*self.member.ports.adapter_serves.borrow(), "this member is not ready");
+        let (node, cluster) = self.own_node()?;
+        let statuses = cluster.admin().status_of_all().await;
+        let status = statuses.into_values().flatten().find(|status| status.node_id == node && !status.removed);
+        let status = status.context("this member's node does not answer, or was removed")?;
+        ensure!(status.change.is_empty(), "the members are being changed");
+        if let Some(member) = status.members.iter().find(|member| member.role != "voter") {
+            bail!("the node of {} does not vote", member.address);
+        }
+        let own = status.members.iter().find(|member| member.node_id == node).context("this member has no node")?;
+        let ids: Vec<_> = status.members.iter().map(|member| member.node_id).collect();
+        let addresses = status.members.iter().map(|member| member.address.clone()).collect();
+        Ok(Healthy { basis: format!("{} {ids:x?}", status.cluster_id), addresses, own: own.address.clone() })
+    }
+
+    /// The status of each member's node, once they are one cluster. Beside etcd, this forms that cluster. Forming needs
+    /// every member, which shows that all run this program and reach each other.
+    async fn nodes(&mut self, healthy: &Healthy) -> anyhow::Result<BTreeMap<String, NodeStatus>> {
+        let (member, known) = (self.member, &mut self.known);
+        let cluster = match &known.forming {
+            Some(cluster) => cluster.clone(),
+            None => {
+                if self.from == Engine::Etcd {
+                    form(member, healthy, false).await?;
+                }
+                known.forming.insert(member.cluster(healthy.addresses.clone())?).clone()
+            }
+        };
+        let admin = cluster.admin();
+        let answers = join_all(healthy.addresses.iter().map(|address| admin.status(address))).await;
+        let apart_since = known.apart_since.take().unwrap_or_else(Instant::now);
+        let mut statuses = BTreeMap::new();
+        for (address, answer) in healthy.addresses.iter().zip(answers) {
+            tracing::debug!(address, error = ?answer.as_ref().err(), "asked a member's node");
+            let status =
+                answer.map_err(|_| anyhow!("the node of {address} does not answer: does it run this program?"))?;
+            statuses.insert(address.clone(), status);
+        }
+        let own = statuses.get(&healthy.own).map(|own| own.cluster_id.as_str()).unwrap_or_default();
+        ensure!(!own.is_empty(), "the members' nodes have not formed a cluster yet");
+        let Some((address, _)) = statuses.iter().find(|(_, status)| status.cluster_id != own) else {
+            return Ok(statuses);
+        };
+        if self.from == Engine::Etcd && apart_since.elapsed() >= APART_MAX {
+            // That member has lost its node, for example because an older directory was put back.
+            form(member, healthy, true).await?;
+        } else {
+            known.apart_since = Some(apart_since);
+        }
+        bail!("the node of {address} is not in the cluster of this member's node")
+    }
+
+    async fn open(&mut self, id: &str, healthy: &Healthy) -> anyhow::Result<(Cluster, Arc<Reader>)> {
+        if let Some((_, cluster, reader)) = self.known.opened.as_ref().filter(|(opened, ..)| opened == id) {
+            return Ok((cluster.clone(), reader.clone()));
+        }
+        let cluster = self.member.cluster(healthy.addresses.clone())?;
+        let reader = Arc::new(Reader::open(&cluster).await.context("cannot open the journal `switch`")?);
+        self.known.opened = Some((id.to_owned(), cluster.clone(), reader.clone()));
+        Ok((cluster, reader))
+    }
+
+    /// The seconds that the pause will take, by a rehearsal on this machine. Fails if that is too long.
+    async fn estimate(&mut self, node: Node, terms: &Terms, reader: &Reader) -> anyhow::Result<f64> {
+        let (member, began) = (self.member, Instant::now());
+        let allows = |seconds: &f64| *seconds <= member.settings.switch_pause_max.as_secs_f64();
+        let estimate = match self.known.estimate.clone().filter(|(_, until)| began < *until) {
+            Some((estimate, _)) => estimate,
+            None => {
+                if self.from == Engine::Etcd {
+                    check_turn(node, terms, reader)?;
+                }
+                let job = self.check_machine().await?;
+                self.waits("a rehearsal measures the pause");
+                let estimate = job::run::<f64>(member, Order { job, node, nodes: terms.nodes.clone() }).await;
+                let estimate = estimate.map_err(|error| format!("the rehearsal has failed: {error:#}"));
+                let lasts =
+                    if estimate.as_ref().is_ok_and(allows) { ESTIMATE_LASTS } else { member.settings.switch_after };
+                let until = Instant::now() + lasts.max(began.elapsed() * REHEARSAL_REST);
+                self.known.estimate = Some((estimate.clone(), until));
+                estimate
+            }
+        };
+        let seconds = estimate.map_err(anyhow::Error::msg)?;
+        ensure!(allows(&seconds), "the switch would take about {} s: raise ETCD_SWITCH_PAUSE_MAX", seconds.ceil());
+        Ok(seconds)
+    }
+
+    /// Fails unless this machine can take part in a switch. Returns the job that rehearses it.
+    async fn check_machine(&self) -> anyhow::Result<Job> {
+        let adapter = &self.member.settings.config.data_dir;
+        self.files.check_exchange()?;
+        let (job, bytes) = match &self.stock {
+            Some(stock) => {
+                let bytes = stock.status().await?.bytes_in_use;
+                (Job::RehearseImport { bytes }, bytes)
+            }
+            None => {
+                let stock = stock::beside(stock::PROGRAM).context("stock etcd is gone")?;
+                let store = std::fs::read_dir(adapter.join("store"))?.flatten();
+                let bytes = store.flat_map(|file| file.metadata()).map(|file| file.len()).sum();
+                (Job::RehearseExport { etcdutl: steps::etcdutl()?, stock }, bytes)
+            }
+        };
+        check_free(&self.member.directory.member, COPIES * bytes + SPARE_BYTES)?;
+        if self.from == Engine::Etcd {
+            check_free(adapter, bytes)?;
+        }
+        Ok(job)
+    }
+}
+
+async fn etcd_is_healthy(stock: &Handle, configured: &str) -> anyhow::Result<Healthy> {
+    stock.health().await.context("etcd is not healthy")?;
+    let (list, id) = (stock.members().await?, stock.status().await?.id);
+    let mut addresses = BTreeMap::new();
+    for member in &list.members {
+        ensure!(!member.name.is_empty(), "member {:x} has not started", member.id);
+        ensure!(!member.is_learner, "{} is a learner", member.name);
+        let record = etcd_state::mvcc::Member { peer_urls: member.peer_urls.clone(), ..Default::default() };
+        addresses.insert(member.id, record.address().context("a member has no peer URL")?.to_owned());
+    }
+    // A member whose etcd is down may be fenced, and still need the old nodes for its verdict.
+    let metrics = stock.page("/metrics").await?;
+    let metrics = String::from_utf8_lossy(metrics.body());
+    let is_active = |peer: u64| {
+        let line = format!("etcd_network_active_peers{{Local=\"{id:x}\",Remote=\"{peer:x}\"}} 1");
+        peer == id || metrics.lines().any(|found| found == line)
+    };
+    if let Some(member) = list.members.iter().find(|member| !is_active(member.id)) {
+        bail!("the etcd of {} is not connected", member.name);
+    }
+    let own = addresses.get(&id).context("this member is not listed")?.clone();
+    ensure!(own == configured, "etcd lists this member at {own}, not at {configured}: run `etcdctl member update`");
+    let basis = format!("{:x} {addresses:x?}", list.cluster_id);
+    Ok(Healthy { basis, addresses: addresses.into_values().collect(), own })
+}
+
+/// Starts the spare node with etcd's member list. The old node is deleted if it was formed for another
+/// cluster or list, or with `anew`.
+async fn form(member: &Member, healthy: &Healthy, anew: bool) -> anyhow::Result<()> {
+    let Healthy { basis: token, addresses: forms_with, own: address } = healthy.clone();
+    let (plan, files) = (NodePlan { address, forms_with, token }, Files::of(&member.settings));
+    if anew || files.spare()?.as_ref() != Some(&plan) {
+        member.node.stop().await;
+        files.renew_node(&plan).context("cannot renew the spare node")?;
+    }
+    Ok(member.node.start(&plan)?)
+}
+
+/// The members rehearse an import in the order of their addresses, because in a switch only one of them fills a journal.
+fn check_turn(node: Node, terms: &Terms, reader: &Reader) -> anyhow::Result<()> {
+    let rule = &reader.seen.borrow().rule;
+    let missing = rule.not_ready(terms);
+    match missing.iter().filter_map(|other| terms.nodes.get(other)).min() {
+        Some(first) if rule.open().is_none() && Some(first) < terms.nodes.get(&node) => {
+            bail!("{first} is not ready for it")
+        }
+        _ => Ok(()),
+    }
+}
+
+/// After the way back, the nodes are spare and may be deleted. So they must hold no other user's journal.
+async fn check_journals(cluster: &Cluster, own: &str) -> anyhow::Result<()> {
+    let journals = cluster.admin().list().await?;
+    let is_ours = |name: &str| name == own || name.starts_with(&format!("{own}.")) || name.starts_with(reader::NAME);
+    match journals.iter().find(|journal| journal.parent.is_none() && !is_ours(&journal.name)) {
+        Some(other) => bail!("the nodes also hold the journal `{}`: move or delete it first", other.name),
+        None => Ok(()),
+    }
+}

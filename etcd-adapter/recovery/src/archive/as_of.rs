@@ -1,0 +1,88 @@
+//! A journal as it was at an earlier position, continued by a separate journal in memory.
+//!
+//! An adapter on such a journal serves the cluster as it was then. Writes are accepted, because a Kubernetes API server
+//! must write in order to start. These writes are kept only in this process's memory.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use futures::StreamExt;
+use journal_client::{
+    AppendError, Appender, Description, Entry, Error, Journal, MemoryJournal, Registered, Tail, TailStream,
+};
+use proto::{JournalId, Position};
+
+use crate::archive::journal::{bounds, read_only, up_to};
+
+pub struct AsOf {
+    past: Arc<dyn Journal>,
+    /// Positions below this are read from `past`, all others from `future`.
+    until: Position,
+    future: MemoryJournal,
+    /// Checkpoints at or above this position are hidden.
+    checkpoints_until: Position,
+}
+
+impl AsOf {
+    /// Cuts `past` off before the position `until`, which must not be beyond the tail of `past`.
+    pub async fn new(past: Arc<dyn Journal>, until: Position) -> Result<AsOf, Error> {
+        let entry_bytes_max = past.describe().await?.entry_bytes_max;
+        let future = MemoryJournal::with_entry_bytes_max("future", entry_bytes_max.try_into().unwrap_or(usize::MAX));
+        future.begin_at(until);
+        Ok(AsOf { past, until, future, checkpoints_until: until })
+    }
+
+    /// Hides the checkpoints after `base`, so that a replay begins there.
+    pub fn with_base(self, base: Position) -> AsOf {
+        AsOf { checkpoints_until: self.until.min(base.next()), ..self }
+    }
+}
+
+#[async_trait]
+impl Journal for AsOf {
+    async fn append(&self, entry: Entry) -> Result<Position, AppendError> {
+        self.future.append(entry).await
+    }
+
+    async fn appender(&self) -> Result<Box<dyn Appender>, Error> {
+        self.future.appender().await
+    }
+
+    async fn tail(&self, from: Position) -> Result<TailStream, Error> {
+        let until = self.until;
+        let later = self.future.tail(from.max(until)).await?;
+        if from >= until {
+            return Ok(later);
+        }
+        let past = up_to(self.past.tail(from).await?, until);
+        Ok(past.chain(later).boxed())
+    }
+
+    async fn check_tail(&self) -> Result<Tail, Error> {
+        let start = bounds(&*self.past).await?.start;
+        Ok(Tail { start, ..self.future.check_tail().await? })
+    }
+
+    async fn trim(&self, _: Position) -> Result<Position, Error> {
+        Err(read_only().into())
+    }
+
+    async fn describe(&self) -> Result<Description, Error> {
+        let mut past = self.past.describe().await?;
+        past.checkpoints
+            .retain(|it| it.registered.is_some_and(|checkpoint| checkpoint.position < self.checkpoints_until));
+        Ok(Description { tail: self.future.check_tail().await?.tail, closed: false, ..past })
+    }
+
+    async fn begin_checkpoint(&self, _: Option<JournalId>, _: u64) -> Result<JournalId, Error> {
+        Err(read_only().into())
+    }
+
+    async fn finish_checkpoint(&self, _: JournalId, _: Registered) -> Result<(), Error> {
+        Err(read_only().into())
+    }
+
+    fn checkpoint(&self, id: JournalId) -> Arc<dyn Journal> {
+        self.past.checkpoint(id)
+    }
+}

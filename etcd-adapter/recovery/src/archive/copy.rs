@@ -1,0 +1,505 @@
+//! Continuously copies a journal and its checkpoints to an archive.
+//!
+//! The copier keeps no state of its own: after an interruption it lists the archive and continues where the archive
+//! ends. If the journal was trimmed beyond that point meanwhile, the archive has a gap, and restores are possible again
+//! from the next checkpoint that is copied. The journal keeps its two newest checkpoints and all entries after the
+//! older one. So a gap arises only if the adapters make two more checkpoints while the copier is down.
+//!
+//! The copier follows the rule of the adapters: it goes on only with the journal that the archive holds, or with a
+//! later replacement of it, which becomes a new timeline. A journal that was merely created under the same name is
+//! refused, because its empty cluster would become the newest moment, and hide the last copy of the real one.
+
+use std::mem::take;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use futures::future::BoxFuture;
+use futures::{FutureExt, StreamExt};
+use journal_client::{Cluster, Description, Error, Journal, Reason, Registered, Run, Tail, TailError};
+use object_store::path::Path;
+use proto::{JournalId, JournalName, Position};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use crate::archive::journal::bounds;
+use crate::archive::moment::{Moment, last_part};
+use crate::archive::store::{Archive, Part, Timeline};
+use crate::metrics::{Metrics, now_ms};
+
+/// A part (one object in the archive) is written as soon as its payloads reach this many bytes.
+const PART_BYTES: usize = 48 << 20;
+/// Longest interval between two checks for a new checkpoint, or for a replacement of the journal.
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
+/// Limits on the pause after a failure. Between them, the pause is [`Copier::every`].
+const RETRY_MIN: Duration = Duration::from_secs(1);
+const RETRY_MAX: Duration = Duration::from_secs(5);
+/// Limits on the attempts to archive the rest of a replaced journal, and on the time for each. They exist because the
+/// replacement is not archived meanwhile.
+const DRAIN_TRIES: u32 = 3;
+const DRAIN_MAX: Duration = Duration::from_secs(120);
+/// Time limit for the last write after a stop. It is below the 30 s after which Kubernetes kills a process.
+const LAST_WRITE_MAX: Duration = Duration::from_secs(20);
+
+/// Finds the journal that has the name now. The argument is the journal that the archive holds, if it holds one.
+pub type Open = Arc<dyn Fn(Option<(Timeline, JournalId)>) -> BoxFuture<'static, Result<Found, Error>> + Send + Sync>;
+
+pub struct Found {
+    pub journal: Arc<dyn Journal>,
+    pub description: Description,
+    /// The journal on the same nodes that has the id of the archived journal. It may not exist, or be another journal.
+    pub earlier: Option<Arc<dyn Journal>>,
+}
+
+impl Found {
+    /// A journal that has no earlier one beside it.
+    pub async fn of(journal: impl Journal) -> Result<Found, Error> {
+        Ok(Found { description: journal.describe().await?, journal: Arc::new(journal), earlier: None })
+    }
+}
+
+pub struct Copier {
+    pub open: Open,
+    pub name: JournalName,
+    pub archive: Archive,
+    /// Longest time that an entry waits to be archived, provided that the archive is reachable.
+    pub every: Duration,
+    /// Time between two archived checkpoints. A restore replays the entries after the last checkpoint.
+    pub checkpoint_every: Duration,
+    /// The retention period: how far back in time a restore can go. With `None`, nothing is deleted.
+    pub keep: Option<Duration>,
+    pub metrics: Arc<Metrics>,
+}
+
+/// The runs that were received but are not archived yet. They outlive the stream that delivered them, because the
+/// journal may be gone when that stream fails.
+#[derive(Default)]
+struct Received {
+    directory: Path,
+    runs: Vec<Run>,
+    bytes: usize,
+}
+
+/// The journal does not continue what the archive holds.
+#[derive(Debug)]
+struct Foreign(String);
+
+impl std::fmt::Display for Foreign {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl Copier {
+    /// A copier with the defaults of `archive run`.
+    pub fn new(cluster: Cluster, name: JournalName, archive: Archive) -> Copier {
+        let wanted = name.clone();
+        let open: Open = Arc::new(move |archived| {
+            let (cluster, name) = (cluster.clone(), wanted.clone());
+            async move {
+                let own = archived.map(|(timeline, _)| timeline.identity());
+                let (journal, description) = cluster.latest(&name, own.as_ref()).await?;
+                let earlier = archived.filter(|_| own != Some(description.identity()));
+                let earlier =
+                    earlier.map(|(_, id)| Arc::new(journal.cluster().journal_with_id(id)) as Arc<dyn Journal>);
+                Ok(Found { journal: Arc::new(journal), description, earlier })
+            }
+            .boxed()
+        });
+        let (every, checkpoint_every) = (Duration::from_secs(30), Duration::from_secs(6 * 3600));
+        Copier { open, name, archive, every, checkpoint_every, keep: None, metrics: Arc::default() }
+    }
+
+    /// Copies until `stop` completes, then archives the entries that it has received. Returns the output of `stop`.
+    pub async fn run<T>(&self, stop: impl Future<Output = T>) -> anyhow::Result<T> {
+        let mut received = Received::default();
+        let following = async {
+            loop {
+                self.pause_after("journal", self.follow(&mut received).await).await;
+            }
+        };
+        let stopped = tokio::select! {
+            biased;
+            stopped = stop => stopped,
+            never = following => never,
+        };
+        let written = timeout(LAST_WRITE_MAX, self.write_received(&mut received)).await;
+        written.unwrap_or_else(|elapsed| Err(elapsed.into())).context("the last entries are not archived")?;
+        Ok(stopped)
+    }
+
+    async fn pause_after(&self, what: &str, copied: anyhow::Result<()>) {
+        match copied {
+            Ok(()) => {}
+            Err(error) if error.is::<Foreign>() => {
+                if self.metrics.refuses.swap(1, Ordering::Relaxed) == 0 {
+                    tracing::error!(
+                        "the journal is not archived, because {error}. To bring the archived cluster back, run \
+                         etcd-adapter restore --replace. To archive the new one, choose another --to"
+                    );
+                }
+            }
+            Err(error) => {
+                self.metrics.failures.fetch_add(1, Ordering::Relaxed);
+                tracing::warn!(%what, "archiving failed, trying again: {error:#}");
+            }
+        }
+        sleep(self.every.clamp(RETRY_MIN, RETRY_MAX)).await;
+    }
+
+    /// The latest timeline of this name in the archive, with the id of its journal.
+    async fn archived(&self) -> anyhow::Result<Option<(Timeline, JournalId)>> {
+        let named = self.archive.timelines().await?.into_iter().filter_map(|(timeline, record)| {
+            record.filter(|record| record.name == self.name.as_str()).map(|record| (timeline, JournalId(record.id)))
+        });
+        Ok(named.max_by_key(|(timeline, _)| timeline.generation))
+    }
+
+    /// Finds the journal to go on with, and copies it until another journal has its name.
+    async fn follow(&self, received: &mut Received) -> anyhow::Result<()> {
+        self.write_received(received).await?;
+        let archived = self.archived().await?;
+        let Found { journal, description, earlier } = (self.open)(archived).await.context("cannot open the journal")?;
+        if let Some((old, _)) = archived.filter(|(old, _)| *old != Timeline::of(&description)) {
+            ensure!(
+                description.is_replacement_of(&old.identity()),
+                Foreign(format!("it is no replacement of the archived timeline {old}"))
+            );
+            // Drain before the new timeline begins, so that a restarted copier resumes the drain.
+            if let Some(earlier) = earlier {
+                self.drain(old, &*earlier, received).await;
+                self.write_received(received).await?;
+            }
+        }
+        // Record the name in use, because a journal is renamed when it is replaced.
+        let id = description.id;
+        let timeline = self.archive.begin(&Description { name: self.name.to_string(), ..description }).await?;
+        let entries = async {
+            loop {
+                let copied = self.copy_entries(timeline, &*journal, received).await;
+                let copied = copied.and(self.write_received(received).await);
+                if copied.is_ok() {
+                    tracing::info!(%timeline, "the journal is closed, and archived to its end");
+                    return std::future::pending().await;
+                }
+                self.pause_after("entries", copied).await;
+            }
+        };
+        let checkpoints = async {
+            loop {
+                self.pause_after("checkpoints", self.copy_checkpoints(timeline, &*journal, true).await).await;
+            }
+        };
+        // Keep asking, because the streams of lost nodes never say that new nodes have a replacement.
+        let replaced = async {
+            loop {
+                sleep(self.every.clamp(RETRY_MIN, POLL_INTERVAL)).await;
+                let found = (self.open)(Some((timeline, id))).await;
+                if found.is_ok_and(|found| Timeline::of(&found.description) != timeline) {
+                    return Ok(());
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            replaced = replaced => replaced,
+            never = entries => never,
+            never = checkpoints => never,
+        }
+    }
+
+    /// Archives the rest of a replaced journal, if `earlier` is that journal.
+    async fn drain(&self, timeline: Timeline, earlier: &dyn Journal, received: &mut Received) {
+        for _ in 0..DRAIN_TRIES {
+            let drained = timeout(DRAIN_MAX, async {
+                match earlier.describe().await {
+                    Ok(description) if Timeline::of(&description) == timeline => {}
+                    // The journal was deleted, or was on other nodes.
+                    Ok(_) | Err(Error::Refused(_)) => return Ok(()),
+                    Err(error) => return Err(error.into()),
+                }
+                self.copy_entries(timeline, earlier, received).await?;
+                self.copy_checkpoints(timeline, earlier, false).await
+            });
+            match drained.await.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+                Err(error) if !error.is::<Foreign>() => self.pause_after("replaced journal", Err(error)).await,
+                _ => return,
+            }
+        }
+    }
+
+    /// Fails unless the journal continues the archived parts. The timeline alone does not prove this, because all of
+    /// the nodes' disks may have been reset to an earlier state.
+    async fn compare(&self, parts: &[Part], journal: &dyn Journal, bounds: Tail) -> anyhow::Result<()> {
+        let (end, tail) = (parts.iter().map(|part| part.to).max().unwrap_or_default(), bounds.tail);
+        ensure!(end <= tail, Foreign(format!("it ends at {tail}, and the archive at {end}")));
+        let Some(part) = parts.iter().filter(|part| part.time_ms > 0).max_by_key(|part| part.to) else { return Ok(()) };
+        let runs = match self.archive.read(part).await {
+            Err(error) if error.is::<object_store::Error>() => return Err(error),
+            // A damaged part proves nothing, and must not stop the archiving. A trial restore reports the damage.
+            runs => runs.unwrap_or_default(),
+        };
+        let last = runs.into_iter().flat_map(|run| run.entries).next_back();
+        let Some(last) = last.filter(|last| last.position >= bounds.start) else { return Ok(()) };
+        let mut runs = journal.tail(last.position).await?;
+        loop {
+            let run = runs.next().await.context("the stream of the journal's entries ended early")??;
+            if run.to > last.position {
+                let differs = Foreign(format!("its entry at {} differs from the archived one", last.position));
+                ensure!(run.entries.first() == Some(&last), differs);
+                return Ok(());
+            }
+        }
+    }
+
+    /// Follows the journal from where the archive ends. Succeeds at the end of a closed journal.
+    async fn copy_entries(
+        &self,
+        timeline: Timeline,
+        journal: &dyn Journal,
+        received: &mut Received,
+    ) -> anyhow::Result<()> {
+        self.write_received(received).await?;
+        received.directory = self.archive.entries(timeline);
+        // List the archive first, so that another copier cannot have taken it beyond this tail.
+        let parts = self.archive.parts(&received.directory).await?;
+        let bounds = bounds(journal).await?;
+        self.compare(&parts, journal, bounds).await?;
+        self.metrics.refuses.store(0, Ordering::Relaxed);
+        let (archived, start) = (parts.iter().map(|part| part.to).max(), bounds.start);
+        if let Some(end) = archived.filter(|end| *end < start) {
+            self.metrics.gaps.fetch_add(1, Ordering::Relaxed);
+            tracing::error!(
+                "the archive has a gap: the entries from {end} to {start} were trimmed before they were archived"
+            );
+        }
+        let from = archived.unwrap_or(start).max(start);
+        tracing::info!(%timeline, %from, "archiving");
+        let mut runs = journal.tail(from).await?;
+        let mut due = None;
+        loop {
+            let next = match due {
+                None => Ok(runs.next().await),
+                Some(due) => timeout_at(due, runs.next()).await,
+            };
+            if let Ok(run) = next {
+                let run = match run.context("the stream of the journal's entries ended early")? {
+                    Err(TailError::Failed(Error::Refused(refusal))) if refusal.reason == Reason::Closed => {
+                        return self.write_received(received).await;
+                    }
+                    run => run?,
+                };
+                if run.from == run.to {
+                    continue;
+                }
+                received.bytes += bytes_of(&run);
+                received.runs.push(run);
+                due.get_or_insert(Instant::now() + self.every);
+                if received.bytes < PART_BYTES {
+                    continue;
+                }
+            }
+            self.write_received(received).await?;
+            due = None;
+        }
+    }
+
+    /// Writes the received runs as one part. Keeps them if the write fails or is cancelled.
+    async fn write_received(&self, received: &mut Received) -> anyhow::Result<()> {
+        if received.runs.is_empty() {
+            return Ok(());
+        }
+        let time_ms = self.write(&received.directory, received.runs.clone()).await?;
+        (received.runs, received.bytes) = (Vec::new(), 0);
+        if time_ms > 0 {
+            // An entry's time comes from the clock of the journal's leader. Store it even if it is below the metric's
+            // present value, because that value may come from an earlier leader with a fast clock.
+            self.metrics.last_entry.store(time_ms / 1000, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    async fn write(&self, directory: &Path, runs: Vec<Run>) -> anyhow::Result<u64> {
+        let part = self.archive.write(directory, runs).await?;
+        self.metrics.bytes.fetch_add(part.bytes, Ordering::Relaxed);
+        Ok(part.time_ms)
+    }
+
+    /// Copies the newest checkpoint when one is due. Looks only once, unless `repeat` is set.
+    async fn copy_checkpoints(&self, timeline: Timeline, journal: &dyn Journal, repeat: bool) -> anyhow::Result<()> {
+        let contents = self.archive.contents(timeline).await?;
+        let start = bounds(journal).await?.start;
+        // `last` is the last archived checkpoint. It is `None` if the archive has a gap after that checkpoint, because
+        // a replay cannot cross a gap to reach newer entries. With `None`, a checkpoint is due at once. A gap that
+        // appears later raises `metrics.gaps`, which also makes a checkpoint due.
+        let reaches_end =
+            |it: &Registered| contents.end_from(it.position.next()) >= contents.end().unwrap_or(start).max(start);
+        let mut last = contents.checkpoints.last().copied().filter(reaches_end);
+        let mut gaps = self.metrics.gaps.load(Ordering::Relaxed);
+        loop {
+            let described = journal.describe().await?.checkpoints;
+            let newest = described.into_iter().filter_map(|it| Some((it.id, it.registered?))).next_back();
+            let every = self.checkpoint_every.as_millis() as u64;
+            let new_gaps = self.metrics.gaps.load(Ordering::Relaxed);
+            let is_due = |newest: &Registered| {
+                last.is_none_or(|last| {
+                    newest.position > last.position
+                        // Use the absolute difference, because different nodes may have stamped the two checkpoints, so
+                        // the newer checkpoint may have the earlier time.
+                        && (new_gaps > gaps || newest.registered_ms.abs_diff(last.registered_ms) >= every)
+                })
+            };
+            if let Some((id, newest)) = newest.filter(|(_, newest)| is_due(newest)) {
+                // Do not put another history's checkpoint into this timeline, nor delete anything because of it.
+                self.compare(&contents.parts, journal, bounds(journal).await?).await?;
+                self.copy_checkpoint(timeline, &*journal.checkpoint(id), newest).await?;
+                (last, gaps) = (Some(newest), new_gaps);
+                self.metrics.last_checkpoint.store(newest.registered_ms / 1000, Ordering::Relaxed);
+                if let Some(keep) = self.keep {
+                    delete_old(&self.archive, timeline, keep).await?;
+                }
+            }
+            if !repeat {
+                return Ok(());
+            }
+            sleep(POLL_INTERVAL.min(self.checkpoint_every)).await;
+        }
+    }
+
+    async fn copy_checkpoint(&self, timeline: Timeline, pieces: &dyn Journal, it: Registered) -> anyhow::Result<()> {
+        let directory = self.archive.checkpoint(timeline, it.position);
+        let mut runs = pieces.tail(Position::NONE.next()).await?;
+        let (mut part, mut part_bytes, mut next) = (Vec::new(), 0, Position::NONE);
+        while next < it.end {
+            let run = runs.next().await.context("the stream of the checkpoint's pieces ended early")??;
+            next = run.to;
+            part_bytes += bytes_of(&run);
+            part.push(run);
+            if part_bytes >= PART_BYTES || next >= it.end {
+                self.write(&directory, take(&mut part)).await?;
+                part_bytes = 0;
+            }
+        }
+        self.archive.register(timeline, it).await?;
+        tracing::info!(position = %it.position, bytes = it.bytes, "a checkpoint is archived");
+        Ok(())
+    }
+}
+
+/// Deletes old objects, but keeps enough to restore every moment of the retention period `keep`.
+async fn delete_old(archive: &Archive, timeline: Timeline, keep: Duration) -> anyhow::Result<()> {
+    let contents = archive.contents(timeline).await?;
+    // The period counts back from now. As "now", use the time of the newest archived entry or the local time, whichever
+    // is earlier, so that one fast clock cannot cause early deletion.
+    let newest_ms = contents.timed_parts().next_back().map_or(0, |part| part.time_ms);
+    let oldest = Moment::Time(newest_ms.min(now_ms()).saturating_sub(keep.as_millis() as u64));
+    // Find the last part before the period, and keep everything from the last checkpoint before that part. `last_part`
+    // weighs the timestamps of all parts, so a few wrong timestamps cannot mislead it. The checkpoint is chosen by its
+    // position, because its timestamp comes from a single clock, which may be wrong.
+    let Some(needed) = last_part(&contents, oldest)? else { return Ok(()) };
+    let Some(base) = contents.checkpoints.iter().rfind(|it| it.position < needed) else { return Ok(()) };
+    let deleted = archive.delete_before(timeline, base.position).await?;
+    if deleted > 0 {
+        tracing::info!(deleted, before = %base.position, "old objects are deleted from the archive");
+    }
+    Ok(())
+}
+
+fn bytes_of(run: &Run) -> usize {
+    run.entries.iter().map(|entry| entry.payload.len()).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use journal_client::{ContentHash, Entry, MemoryJournal};
+
+    use super::*;
+    use crate::archive::moment::end_in_archive;
+    use crate::archive::moment::tests::written;
+
+    /// A journal with two entries, and a copier that would archive them only after an hour.
+    async fn slow_copier() -> (MemoryJournal, Copier, Timeline) {
+        let journal = MemoryJournal::new("copied");
+        for payload in ["one", "two"] {
+            journal.append(Entry::new(payload)).await.unwrap();
+        }
+        let timeline = Timeline::of(&journal.describe().await.unwrap());
+        // The journal can be opened only at the start, so the copier cannot read the entries a second time.
+        let (opened, began) = (journal.clone(), Instant::now());
+        let open: Open = Arc::new(move |_| {
+            let opened = began.elapsed().is_zero().then(|| opened.clone());
+            async { Found::of(opened.ok_or_else(|| Error::Unavailable("the journal is gone".into()))?).await }.boxed()
+        });
+        let (archive, every) = (Archive::open("memory:///copied").unwrap(), Duration::from_secs(3600));
+        let (name, metrics) = ("copied".parse().unwrap(), Arc::default());
+        let copier = Copier { open, name, archive, every, checkpoint_every: every, keep: None, metrics };
+        (journal, copier, timeline)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn received_entries_are_archived_at_a_stop() {
+        let (_journal, copier, timeline) = slow_copier().await;
+        copier.run(sleep(Duration::from_secs(1))).await.unwrap();
+        assert_eq!(copier.archive.contents(timeline).await.unwrap().end(), Some(Position(3)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn received_entries_are_archived_when_the_stream_fails() {
+        let (journal, copier, timeline) = slow_copier().await;
+        let archived = copier.run(async {
+            sleep(Duration::from_secs(1)).await;
+            // The copier does not run between these two calls, so its stream fails with a gap.
+            journal.append(Entry::new("three")).now_or_never().unwrap().unwrap();
+            journal.trim(Position(4)).now_or_never().unwrap().unwrap();
+            sleep(Duration::from_secs(1)).await;
+            copier.archive.contents(timeline).await.unwrap().end()
+        });
+        assert_eq!(archived.await.unwrap(), Some(Position(3)));
+    }
+
+    /// The second journal has the identity of the first, as if the disks of all nodes had been reset.
+    #[tokio::test(start_paused = true)]
+    async fn another_history_is_not_appended_to_a_timeline() {
+        for other in [&["one"][..], &["one", "other", "three"]] {
+            let (_journal, copier, timeline) = slow_copier().await;
+            copier.run(sleep(Duration::from_secs(1))).await.unwrap();
+            let reset = MemoryJournal::new("copied");
+            for payload in other {
+                reset.append(Entry::new(*payload)).await.unwrap();
+            }
+            assert_eq!(Timeline::of(&reset.describe().await.unwrap()), timeline);
+            let copier = Copier { open: Arc::new(move |_| Found::of(reset.clone()).boxed()), ..copier };
+            copier.run(sleep(Duration::from_secs(1))).await.unwrap();
+            assert_eq!(copier.metrics.refuses.load(Ordering::Relaxed), 1, "{other:?}");
+            assert_eq!(copier.archive.contents(timeline).await.unwrap().end(), Some(Position(3)));
+        }
+    }
+
+    /// The journal has one entry per hour for 40 days. Its clock begins in 1970, decades behind the local clock. So all
+    /// entries would be too old to keep if retention used only the local clock.
+    #[tokio::test]
+    async fn retention_keeps_every_moment_of_its_period() {
+        const HOUR_MS: u64 = 3_600_000;
+        const HOURS: u64 = 40 * 24;
+        const KEPT: u64 = 14 * 24;
+        let (journal, archive, _) = written((1..=HOURS).map(|hour| hour * HOUR_MS)).await;
+        let timeline = Timeline::of(&journal.describe().await.unwrap());
+        for hour in (6..HOURS).step_by(6) {
+            let (position, registered_ms, hash) = (Position(hour), hour * HOUR_MS, ContentHash(0));
+            let checkpoint = Registered { position, end: Position(1), bytes: 0, hash, registered_ms, tail_bytes: 0 };
+            archive.register(timeline, checkpoint).await.unwrap();
+        }
+        delete_old(&archive, timeline, Duration::from_millis(KEPT * HOUR_MS)).await.unwrap();
+
+        let contents = archive.contents(timeline).await.unwrap();
+        for hour in HOURS - KEPT..=HOURS {
+            let end = end_in_archive(&archive, &contents, Moment::Time(hour * HOUR_MS)).await.unwrap();
+            assert_eq!(end.until, Position(hour + 1));
+            assert!(contents.bases_before(end.until).next().is_some(), "hour {hour} cannot be restored");
+        }
+        // The entry of hour N is at position N, and each part holds ten entries. Hour 624 is the oldest hour to keep.
+        // The last part that lies entirely before that hour begins at position 611. The last checkpoint before that
+        // part is at position 606. The entries after that checkpoint start in the part that begins at 601.
+        assert_eq!((contents.checkpoints[0].position, contents.parts[0].from), (Position(606), Position(601)));
+    }
+}

@@ -1,0 +1,17 @@
+//! Copies of a cluster's state, and the ways back from them. This crate owns the archive's layout, and every step that
+//! fills a new journal. It may not know the adapter's server or the command line, so that the simulation can run it.
+//!
+//! [`transfer`] moves a whole state between etcd's files and journals. The [`archive`] keeps a journal's history, and
+//! [`restore`] reads one moment of it. A [`rehearsal`] tries a new release on the entries of an archive or a journal.
+//! [`rebuild`] brings a journal back after a lost majority, from the archive or from a better source.
+//!
+//! Imports go one way: `rebuild, rehearsal → restore → archive, transfer`.
+
+pub mod archive;
+pub mod blocked;
+pub mod metrics;
+pub mod rebuild;
+pub mod rehearsal;
+pub mod restore;
+pub mod transfer;
+pub mod work;

@@ -1,0 +1,229 @@
+//! Reads the state of a source, and checks that a log has the history that was acknowledged.
+
+use std::any::Any;
+use std::io::{Cursor, Empty, Read, Seek, Write};
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::transfer::Content;
+use anyhow::{Context, anyhow, ensure};
+use async_trait::async_trait;
+use etcd_file::{Reader, Tail as Wal};
+use etcd_replica::env::{Drive, Env, Hashes, InMemory};
+use etcd_replica::summary::{known_adapters, reported_ms};
+use futures::{StreamExt, TryStreamExt};
+use journal_client::{
+    AppendError, Appender, Description, Entry, Error, Journal, JournalIdentity, Registered, Tail, TailStream,
+};
+use proto::{JournalId, Position};
+use tokio::sync::Notify;
+use tokio::time::timeout;
+
+use super::plan::Source;
+use super::report::Chosen;
+use super::survey::{Place, Survey};
+use super::{Event, LONG, Rebuilder};
+use crate::archive::journal::ArchivedJournal;
+use crate::archive::store::Timeline;
+use crate::restore::restore;
+
+/// Room for one temporary copy of the data.
+pub struct Work {
+    /// Has an empty data directory.
+    pub env: Env,
+    /// An empty file, for an adapter's snapshot.
+    pub file: Box<dyn File>,
+    /// Is dropped once the copy is not needed any more.
+    pub guard: Box<dyn Any>,
+}
+
+pub trait File: Read + Write + Seek {}
+
+impl<T: Read + Write + Seek> File for T {}
+
+impl Work {
+    /// Needs no files and no threads.
+    pub fn in_memory() -> Work {
+        let env = Env { data_directory: Some(Arc::new(InMemory::default())), drive: Drive::Tasks, ..Env::default() };
+        Work { env, file: Box::new(Cursor::new(Vec::new())), guard: Box::new(()) }
+    }
+}
+
+/// The log is not the history that was acknowledged, so reading it again would not help.
+#[derive(Debug)]
+pub struct Differs(pub Place, pub Position);
+
+impl std::fmt::Display for Differs {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "it differs from {} at {}, so it ends in a deposed leader's entries", self.0, self.1)
+    }
+}
+
+impl Rebuilder {
+    /// Reads the snapshot of the adapter at `address`.
+    pub(super) async fn read_adapter(
+        &self,
+        old: JournalIdentity,
+        source: Source,
+        address: &str,
+        env: &Env,
+        mut file: Box<dyn File>,
+    ) -> anyhow::Result<(Content, Chosen)> {
+        self.dialer.save(address, &mut file, &mut |_, _| ()).await?;
+        // The adapter may have been killed since the survey, and have lost the end of its store.
+        let summary = self.dialer.summary(address, self.timeout * LONG).await;
+        let summary = summary.ok().context("it stopped answering after its snapshot")?;
+        ensure!(summary.journal() == old && summary.applied >= source.end.0, "it has gone back to an older state");
+        let store = env.data_directory.as_ref().context("there is no place for a store")?.open()?;
+        let content = Content::read(&mut Reader::new(file)?, None::<Wal<Empty>>, store, &mut |_, _| ()).await?;
+        ensure!(content.source.is_some_and(|it| it.journal == old), "its snapshot is of another journal");
+        Ok((content, Chosen { verified: source.end, source, time_ms: summary.time_ms, known: summary.known }))
+    }
+
+    pub(super) async fn read_archive(
+        &self,
+        old: JournalIdentity,
+        source: Source,
+        survey: &Survey,
+        env: &Env,
+    ) -> anyhow::Result<(Content, Chosen)> {
+        let archive = self.archive.as_ref().context("there is no archive")?;
+        let (journal, history) = ArchivedJournal::open(archive, Timeline::from(old), source.end).await?;
+        let content = replay(Arc::new(journal), &history, env, self.timeout * LONG).await?;
+        let written_ms = survey.archived().and_then(|it| it.last.as_ref()).map_or(0, |part| part.time_ms);
+        let (time_ms, known) = (reported_ms(content.state()).max(written_ms), known_adapters(content.state()));
+        Ok((content, Chosen { verified: source.end, source, time_ms, known }))
+    }
+
+    /// Replays a retired log. Its entries from `committed` on may be a deposed leader's. So the log must have the
+    /// archive's last entry, and its replay must pass through the state of each adapter. The writes after all of these
+    /// get new revisions.
+    pub(super) async fn read_log(
+        &self,
+        (log, committed): (Arc<dyn Journal>, Position),
+        source: Source,
+        survey: &Survey,
+        env: &Env,
+    ) -> anyhow::Result<(Content, Chosen)> {
+        let history = log.describe().await?;
+        let archived = timeout(self.timeout * LONG, self.compare_with_archive(&*log, &history, survey));
+        let archived = archived.await.context("no answer")??;
+        let witnesses: Vec<_> =
+            survey.witnesses(history.identity()).map(|(place, it)| (place, Position(it.applied), it.hash)).collect();
+        let verified = witnesses.iter().map(|(_, position, _)| *position).fold(committed.max(archived), Position::max);
+        let (mut content, revision) = replay_through(log, &witnesses, verified, env, self.timeout * LONG).await?;
+        let (time_ms, known) = (reported_ms(content.state()), known_adapters(content.state()));
+        content.renumber_after(revision, self.site.now_ms()).await?;
+        Ok((content, Chosen { verified: verified.min(source.end), source, time_ms, known }))
+    }
+
+    /// Returns the position up to which the archive confirms the log. One entry is enough, because its time of
+    /// admission tells it from a resent copy, and two logs with the same entry have the same prefix.
+    async fn compare_with_archive(
+        &self,
+        log: &dyn Journal,
+        history: &Description,
+        survey: &Survey,
+    ) -> anyhow::Result<Position> {
+        let part =
+            survey.archived().filter(|it| it.journal.identity == history.identity()).and_then(|it| it.last.as_ref());
+        let Some((archive, part)) = self.archive.as_ref().zip(part) else { return Ok(Position::NONE) };
+        let runs = timeout(self.timeout, archive.read(part)).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        // An archive that cannot be read proves nothing against the log.
+        let runs = runs.unwrap_or_else(|error| {
+            self.site.on_event(Event::Step(&format!("the log is not compared with the archive: {error:#}")));
+            Vec::new()
+        });
+        let mut entries = runs.into_iter().flat_map(|run| run.entries);
+        let Some(last) = entries.rfind(|it| (history.start..history.tail).contains(&it.position)) else {
+            return Ok(Position::NONE);
+        };
+        let run = log.tail(last.position).await?.try_next().await?.context("the log ends too early")?;
+        ensure!(run.entries.first() == Some(&last), Differs(Place::Archive, last.position));
+        Ok(last.position.next())
+    }
+}
+
+/// Replays a log. Fails with [`Differs`] unless it has each of these state hashes at its position. The checksum of the
+/// entry there would not do, because an adapter resends an entry to the next leader, which may give it the same
+/// position after another prefix. Positions below the replay's checkpoint need no check, because that is committed.
+///
+/// Also returns the revision at `verified`.
+pub(super) async fn replay_through(
+    log: Arc<dyn Journal>,
+    witnesses: &[(Place, Position, u128)],
+    verified: Position,
+    env: &Env,
+    stall_max: Duration,
+) -> anyhow::Result<(Content, i64)> {
+    let positions = witnesses.iter().map(|(_, position, _)| *position).chain([verified]);
+    let env = Env { hashes: Hashes::at(positions), ..env.clone() };
+    let content = replay(log.clone(), &log.describe().await?, &env, stall_max).await?;
+    for (place, position, hash) in witnesses {
+        ensure!(env.hashes.get(*position).is_none_or(|own| own == *hash), Differs(place.clone(), *position));
+    }
+    Ok((content, env.hashes.revision(verified).context("the replay has noted no revision")?))
+}
+
+/// Replays a journal. Fails if no entries arrive for `stall_max`, because a replay retries a failed read for ever.
+async fn replay(
+    journal: Arc<dyn Journal>,
+    history: &Description,
+    env: &Env,
+    stall_max: Duration,
+) -> anyhow::Result<Content> {
+    let arrived = Arc::new(Notify::new());
+    let watched = Arc::new(Watched { journal, arrived: arrived.clone() });
+    let stalled = async { while timeout(stall_max, arrived.notified()).await.is_ok() {} };
+    tokio::select! {
+        biased;
+        content = restore(watched, history, env) => content,
+        () = stalled => Err(anyhow!("nothing could be read for {stall_max:?}")),
+    }
+}
+
+/// A journal that reports each run of entries that it delivers, also those of its checkpoints.
+struct Watched {
+    journal: Arc<dyn Journal>,
+    arrived: Arc<Notify>,
+}
+
+#[async_trait]
+impl Journal for Watched {
+    async fn append(&self, entry: Entry) -> Result<Position, AppendError> {
+        self.journal.append(entry).await
+    }
+
+    async fn appender(&self) -> Result<Box<dyn Appender>, Error> {
+        self.journal.appender().await
+    }
+
+    async fn tail(&self, from: Position) -> Result<TailStream, Error> {
+        let arrived = self.arrived.clone();
+        Ok(self.journal.tail(from).await?.inspect_ok(move |_| arrived.notify_one()).boxed())
+    }
+
+    async fn check_tail(&self) -> Result<Tail, Error> {
+        self.journal.check_tail().await
+    }
+
+    async fn trim(&self, before: Position) -> Result<Position, Error> {
+        self.journal.trim(before).await
+    }
+
+    async fn describe(&self) -> Result<Description, Error> {
+        self.journal.describe().await
+    }
+
+    async fn begin_checkpoint(&self, replaces: Option<JournalId>, bytes_max: u64) -> Result<JournalId, Error> {
+        self.journal.begin_checkpoint(replaces, bytes_max).await
+    }
+
+    async fn finish_checkpoint(&self, id: JournalId, checkpoint: Registered) -> Result<(), Error> {
+        self.journal.finish_checkpoint(id, checkpoint).await
+    }
+
+    fn checkpoint(&self, id: JournalId) -> Arc<dyn Journal> {
+        Arc::new(Watched { journal: self.journal.checkpoint(id), arrived: self.arrived.clone() })
+    }
+}

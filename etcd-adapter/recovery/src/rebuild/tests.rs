@@ -1,0 +1,223 @@
+//! The plan, the verdicts, and the check of a log. Tests with real processes and the simulation run the driver.
+
+use crate::transfer::remote::Unheard;
+use etcd_replica::summary::Summary;
+use etcd_state::command::{Command, EntryBody, Hello, LEVEL, Put, encode};
+use journal_client::{Description, Entry, Error, MemoryJournal, NamedNode, NodeStatus, RetiredDirectory};
+use proto::journal::{GroupStatus, JournalInfo, Members, SeenLeader, Voters};
+use proto::{JournalId, Lineage};
+
+use super::plan::plan;
+use super::read::replay_through;
+use super::*;
+
+const NAME: &str = "kubernetes";
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// Node 1 and node 11 are both `n1`, before and after the loss of its disk.
+fn named(node_id: u64) -> NamedNode {
+    NamedNode { node_id, name: format!("n{}", node_id % 10), address: format!("h:{}", node_id % 10) }
+}
+
+fn members(ids: [u64; 3]) -> Option<Members> {
+    let voters = vec![Voters { node_ids: ids.to_vec() }];
+    Some(Members { nodes: ids.map(named).to_vec(), voters, ..Members::default() })
+}
+
+fn empty(node_id: u64) -> NodeStatus {
+    let (NamedNode { name, address, .. }, initial_cluster) = (named(node_id), [1, 2, 3].map(named).to_vec());
+    NodeStatus { node_id, name, address, initial_cluster, list_hash: 7, uptime_ms: 9000, ..NodeStatus::default() }
+}
+
+fn survivor() -> NodeStatus {
+    let journal = Some(JournalInfo { id: 5, name: NAME.into(), lineage: 1, generation: 10, ..JournalInfo::default() });
+    let groups = vec![GroupStatus { journal, ..GroupStatus::default() }];
+    NodeStatus { cluster_id: "old".into(), membership: members([1, 2, 3]), groups, ..empty(3) }
+}
+
+fn old() -> JournalIdentity {
+    JournalIdentity { key: JournalIdentity::key_of("old", JournalId(5)), lineage: Lineage(1), generation: 10 }
+}
+
+fn survey_of(nodes: impl IntoIterator<Item = NodeStatus>) -> Survey {
+    let nodes = nodes.into_iter().map(|node| (node.address.clone(), Ok(node))).collect();
+    let (adapters, expected, named, logs, damaged) = Default::default();
+    let nodes = journal_client::Survey { nodes };
+    Survey { nodes, serving: None, adapters, expected, named, logs, damaged, archive: Ok(None) }
+}
+
+/// The new cluster, after the survivor has retired.
+fn formed() -> Survey {
+    let (leaders, membership) = (vec![SeenLeader { node_id: 11, ago_ms: 0 }], members([11, 12, 13]));
+    let new = |id| NodeStatus {
+        cluster_id: "new".into(),
+        membership: membership.clone(),
+        leaders: leaders.clone(),
+        ..empty(id)
+    };
+    let retired =
+        RetiredDirectory { name: "d".into(), cluster_id: "old".into(), node_id: 3, members: members([1, 2, 3]) };
+    survey_of([new(11), new(12), NodeStatus { retired: vec![retired], ..new(13) }])
+}
+
+fn summary(name: &str, applied: u64) -> Summary {
+    let (name, cluster_id, key, served) = (name.into(), "old".into(), old().key, Some(applied));
+    Summary { name, cluster_id, key, lineage: 1, generation: 10, applied, served, ..Summary::default() }
+}
+
+fn log_place(term: u64) -> Place {
+    Place::Log { address: "h:3".into(), directory: term.to_string() }
+}
+
+impl Survey {
+    fn with(mut self, summary: Summary) -> Survey {
+        self.adapters.insert(format!("{}:1", summary.name), Ok(summary));
+        self
+    }
+
+    fn with_log(mut self, term: u64, start: u64, tail: u64) -> Survey {
+        let base = futures::executor::block_on(MemoryJournal::new(NAME).describe()).unwrap();
+        let (id, cluster_id, start, tail) = (JournalId(5), "old".into(), Position(start), Position(tail));
+        let description =
+            Description { id, cluster_id, lineage: Lineage(1), generation: 10, term, start, tail, ..base };
+        self.logs.push(Log { place: log_place(term), description, committed: Position(40), others: Vec::new() });
+        self
+    }
+
+    fn with_archive(self, end: u64) -> Survey {
+        let journal = Known { identity: old(), cluster_id: "old".into(), replaces: Vec::new() };
+        Survey { archive: Ok(Some(Archived { journal, end: Position(end), is_restorable: true, last: None })), ..self }
+    }
+
+    fn step(&self) -> Result<Step, Cause> {
+        plan(self, NAME, &BTreeSet::new()).map(|plan| plan.unwrap().step).map_err(|blocked| blocked.cause)
+    }
+}
+
+#[test]
+fn a_survivor_is_retired_only_on_evidence() {
+    let lost = || survey_of([empty(11), empty(12), survivor()]);
+    let Plan { lost: voters, step, .. } = plan(&lost(), NAME, &BTreeSet::new()).unwrap().unwrap();
+    assert_eq!((voters, step), ([1, 2].map(named).to_vec(), Step::Retire(vec![("h:3".into(), "old".into())])));
+
+    let mut refusing = Survey { named: vec!["a:1".into()], ..lost() };
+    refusing.adapters.insert("a:1".into(), Err(Unheard::Refuses("bad certificate".into())));
+    let led = NodeStatus { leaders: vec![SeenLeader { node_id: 1, ago_ms: 50 }], ..survivor() };
+    let table = [
+        (survey_of([empty(11), survivor()]), Cause::MayReturn),
+        (survey_of([empty(11), empty(12), led]), Cause::HasLeader),
+        (lost().with(Summary { has_leader: true, ..summary("a", 9) }), Cause::HasLeader),
+        (lost().with(Summary { lineage: 2, key: 2, ..summary("a", 9) }), Cause::OtherJournal),
+        (refusing, Cause::AdapterRefuses),
+    ];
+    for (survey, cause) in table {
+        assert_eq!(survey.step(), Err(cause), "{survey:?}");
+    }
+}
+
+#[test]
+fn without_a_survivor_every_endpoint_must_answer() {
+    let mut survey = formed().with_archive(50);
+    survey.nodes.nodes.values_mut().flatten().for_each(|node| node.retired.clear());
+    assert_eq!(plan(&survey, NAME, &BTreeSet::new()).unwrap().unwrap().lost.len(), 3);
+    survey.nodes.nodes.insert("h:4".into(), Err(Error::Unavailable("no answer".into())));
+    assert_eq!(survey.step(), Err(Cause::MayReturn));
+}
+
+/// The operator has deleted the journal, and its copies are still there.
+#[test]
+fn a_journal_of_a_working_cluster_is_not_rebuilt() {
+    assert_eq!(formed().with(Summary { cluster_id: "new".into(), ..summary("a", 9) }).step(), Err(Cause::HasLeader));
+}
+
+#[test]
+fn the_furthest_copy_of_the_latest_generation_is_the_source() {
+    let adapter = |name: &str| Place::Adapter { name: name.into(), address: format!("{name}:1") };
+    let earlier = Summary { key: 2, generation: 9, ..summary("b", 99) };
+    let table = [
+        (formed().with_log(2, 1, 50).with(summary("a", 60)).with(summary("b", 55)), adapter("a")),
+        (formed().with_log(2, 1, 61).with(summary("a", 60)), log_place(2)),
+        (formed().with_log(2, 1, 90).with_log(3, 1, 70), log_place(3)),
+        (formed().with_log(2, 30, 90).with(summary("a", 60)), adapter("a")),
+        (formed().with_log(2, 1, 50).with(summary("a", 60)).with_archive(61), Place::Archive),
+        (formed().with(summary("a", 60)).with(Summary { disagrees: true, ..summary("b", 70) }), adapter("a")),
+        (formed().with(summary("a", 60)).with(earlier.clone()), adapter("a")),
+    ];
+    for (survey, place) in table {
+        assert!(matches!(survey.step(), Ok(Step::Fill(source)) if source.place == place), "{:?}", survey.step());
+    }
+    let blocked = plan(&formed().with_log(2, 30, 90).with(earlier), NAME, &BTreeSet::new()).unwrap_err();
+    assert_eq!(blocked.cause, Cause::NoSource);
+    assert!(blocked.why.contains("the adapter b (b:1) holds an earlier one"), "{blocked}");
+    let survey = formed().with_log(2, 1, 61).with(summary("a", 60));
+    let step = plan(&survey, NAME, &[log_place(2)].into()).unwrap().unwrap().step;
+    assert_eq!(step, Step::Fill(Source { place: adapter("a"), end: Position(60) }));
+}
+
+/// The source is a log that ends at 70, and is verified up to 60.
+#[test]
+fn nothing_is_lost_only_if_every_known_adapter_says_so() {
+    let verdict = |known: &[&str], survey: Survey| {
+        let known = known.iter().map(|name| (name.to_string(), String::new())).collect();
+        let source = Source { place: log_place(2), end: Position(70) };
+        let chosen = Chosen { source, verified: Position(60), time_ms: 0, known };
+        let report = Report::new(old(), &chosen, [&survey, &survey], &BTreeMap::new());
+        assert_eq!(is_lossy(&report.to_string()), report.verdict != Verdict::NothingLost);
+        (report.verdict, report.unheard.join(","))
+    };
+    let (one, may) = (|| formed().with(summary("a", 60)), |names: &str| (Verdict::MayBeLost, names.to_owned()));
+    let killed = |served| one().with(Summary { served, ..summary("b", 50) });
+    assert_eq!(verdict(&["a", "b"], killed(Some(55))), (Verdict::NothingLost, String::new()));
+    assert_eq!(verdict(&["a", "b"], one()), may("b"));
+    assert_eq!(verdict(&["a", "b"], killed(None)), may("b"));
+    assert_eq!(verdict(&["a", "b"], killed(Some(65))), may("b"));
+    assert_eq!(verdict(&["a"], Survey { named: vec!["c:1".into()], ..one() }), may("c:1"));
+    assert_eq!(verdict(&[], formed()), may(""));
+    assert_eq!(verdict(&["a"], killed(Some(80))), (Verdict::Lost { to: Position(80) }, "b".to_owned()));
+}
+
+/// A log in which two adapters say hello. The second then puts `first`, and the first puts the keys `later`.
+async fn log_with(first: &'static str, later: &[&'static str]) -> Arc<dyn Journal> {
+    let journal = MemoryJournal::new(NAME);
+    let mut producers = Vec::new();
+    for nonce in [1, 2] {
+        let (name, peer_urls, client_urls, replaces) = (format!("a{nonce}"), Vec::new(), Vec::new(), Position::NONE);
+        let hello = Hello { name, peer_urls, client_urls, nonce, replaces, level: LEVEL, node: None };
+        producers.push(journal.append(Entry::new(encode(&EntryBody::hello(hello)))).await.unwrap());
+    }
+    let later = later.iter().zip(1..).map(|(key, seq)| (producers[0], seq, *key));
+    for (producer, seq, key) in std::iter::once((producers[1], 1, first)).chain(later) {
+        let commands = vec![Command::Put(Put { key: key.into(), ..Put::default() })];
+        let body = EntryBody { producer, seq, level: 1, status_report: None, commands, callers: Vec::new() };
+        journal.append(Entry::new(encode(&body))).await.unwrap();
+    }
+    Arc::new(journal)
+}
+
+/// Both longer logs have the adapter's last entry at the adapter's position, because that entry was resent.
+#[tokio::test]
+async fn a_log_with_the_same_entry_after_another_prefix_is_skipped() {
+    let replay = async |log: Arc<dyn Journal>, witnesses: &[(Place, Position, u128)]| {
+        let replayed = replay_through(log, witnesses, Position::NONE, &Work::in_memory().env, PATIENCE).await;
+        replayed.map(|(content, _)| content)
+    };
+    let adapter = replay(log_with("acknowledged", &["resent"]).await, &[]).await.unwrap();
+    let place = Place::Adapter { name: "a1".into(), address: "a1:1".into() };
+    let witnesses = [(place, adapter.state().applied(), adapter.state().hash())];
+    let further = replay(log_with("acknowledged", &["resent", "last"]).await, &witnesses).await.unwrap();
+    assert_eq!(further.state().index().live(), 3);
+    let deposed = replay(log_with("deposed", &["resent", "last"]).await, &witnesses).await;
+    assert!(deposed.err().unwrap().is::<Differs>());
+}
+
+#[tokio::test]
+async fn writes_that_may_be_a_deposed_leaders_are_kept_under_revisions_that_no_client_has_seen() {
+    let verified = log_with("verified", &["again"]).await.check_tail().await.unwrap().tail;
+    let log = log_with("verified", &["again", "new", "again"]).await;
+    let (mut content, revision) = replay_through(log, &[], verified, &Work::in_memory().env, PATIENCE).await.unwrap();
+    content.renumber_after(revision, 1_700_000_000_000).await.unwrap();
+    let written = |key: &str| content.state().index().live_version(key.as_bytes()).unwrap().1.at.main;
+    assert_eq!(written("verified"), 2);
+    assert!(written("new").min(written("again")) > 1_000_000_000);
+    assert_eq!(content.state().index().live(), 3);
+}

@@ -1,0 +1,119 @@
+//! A rehearsal: replays an archive or a running journal with this release, and discards the result. It shows whether
+//! this release computes the states that the running release has reported. The archiver's trial restore is the same
+//! replay.
+
+use std::sync::Arc;
+
+use anyhow::{Context, bail, ensure};
+use etcd_replica::boot::replay::{Findings, replay_once};
+use etcd_replica::divergence::history::Evidence;
+use etcd_replica::env::Env;
+use journal_client::{Description, Journal};
+use proto::Position;
+
+use crate::archive::as_of::AsOf;
+use crate::archive::journal::{ArchivedJournal, bounds};
+use crate::archive::moment::{Moment, end_in_archive, end_in_journal};
+use crate::archive::store::{Archive, Timeline};
+use crate::restore::replay_config;
+
+/// Replays a timeline to its end, from the last checkpoint before `since`.
+pub async fn of_archive(
+    archive: &Archive,
+    timeline: Timeline,
+    since: Option<Moment>,
+    env: &Env,
+) -> anyhow::Result<Findings> {
+    let contents = archive.contents(timeline).await?;
+    let end = contents.end().context("the archive is empty")?;
+    let since = match since {
+        Some(moment) => Some(end_in_archive(archive, &contents, moment).await?.until),
+        None => None,
+    };
+    let base = base(contents.bases_before(end).collect(), since)?;
+    let (journal, history) = ArchivedJournal::after(archive, timeline, base..base.next(), end).await?;
+    replay(Arc::new(journal), &history, env).await
+}
+
+/// Does a trial restore of the newest state. The replay starts at the second-newest checkpoint, if possible, so that
+/// the replayed state can be compared with the newest checkpoint. Returns the positions between which the archive was
+/// replayed.
+pub async fn verify(archive: &Archive, timeline: Timeline, env: &Env) -> anyhow::Result<(Position, Position)> {
+    let findings = of_archive(archive, timeline, None, env).await?;
+    Ok((Position(findings.from.0.saturating_sub(1)), findings.to))
+}
+
+/// Replays a running journal to its present tail, from the last checkpoint before `since`. It only reads.
+pub async fn of_journal(journal: Arc<dyn Journal>, since: Option<Moment>, env: &Env) -> anyhow::Result<Findings> {
+    let since = match since {
+        Some(moment) => Some(end_in_journal(&*journal, moment).await?.until),
+        None => None,
+    };
+    let history = journal.describe().await?;
+    let range = bounds(&*journal).await?;
+    let checkpoints = history.checkpoints.iter().filter_map(|checkpoint| Some(checkpoint.registered?.position));
+    let bases = checkpoints.chain([Position::NONE]).filter(|base| base.next() >= range.start);
+    let base = base(bases.collect(), since)?;
+    let past = AsOf::new(journal.clone(), range.tail).await?.with_base(base);
+    let replayed = replay(Arc::new(past), &history, env).await;
+    if replayed.is_err() && bounds(&*journal).await.is_ok_and(|now| now.start > base.next()) {
+        return replayed.context("the journal was trimmed during the replay: try again, or use the archive");
+    }
+    replayed
+}
+
+/// Chooses the position after which the replay begins. Without `since`, this is the second-newest base, so that the
+/// replay can be compared with the newest checkpoint.
+fn base(mut bases: Vec<Position>, since: Option<Position>) -> anyhow::Result<Position> {
+    bases.sort();
+    let newest_first = bases.into_iter().rev();
+    match since {
+        None => newest_first.take(2).min().context("there is no checkpoint from which the newest entry can be reached"),
+        Some(since) => newest_first.filter(|base| *base < since).max().with_context(|| {
+            format!("there is no checkpoint before position {since} from which the end can be reached")
+        }),
+    }
+}
+
+async fn replay(journal: Arc<dyn Journal>, history: &Description, env: &Env) -> anyhow::Result<Findings> {
+    let (_, _, findings) = replay_once(&replay_config()?, env, journal, history).await?;
+    Ok(findings)
+}
+
+/// Fails unless the evidence is in favour of this release.
+///
+/// A restore accepts a dispute that has ended, because it needs only the last state. A release must not cause one at
+/// all, because its clients would have seen the other states.
+pub fn judge(Evidence { agreed, differed, first_dispute }: Evidence) -> anyhow::Result<()> {
+    if let Some(dispute) = first_dispute {
+        bail!("{dispute}");
+    }
+    ensure!(agreed > 0 || differed > 0, "no status report was compared");
+    // A dispute needs a majority of the live adapters, which does not form while most of them are silent.
+    ensure!(agreed > differed, "{differed} status reports differ from the replayed state, and only {agreed} agree");
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use etcd_replica::divergence::history::Dispute;
+
+    use super::*;
+
+    #[test]
+    fn only_agreeing_reports_without_any_dispute_say_yes() {
+        let is_yes = |agreed, differed, first_dispute| judge(Evidence { agreed, differed, first_dispute }).is_ok();
+        assert!(is_yes(1, 0, None));
+        assert!(is_yes(100, 5, None), "one adapter may have had a wrong state");
+        assert!(!is_yes(0, 0, None));
+        assert!(!is_yes(0, 1, None));
+        assert!(!is_yes(100, 4, Some(Dispute::default())));
+    }
+
+    #[test]
+    fn the_replay_covers_everything_since_the_moment_or_fails() {
+        let base =
+            |since: Option<u64>| base([30, 10, 20].map(Position).into(), since.map(Position)).ok().map(|it| it.0);
+        assert_eq!([None, Some(31), Some(20), Some(10)].map(base), [Some(20), Some(30), Some(10), None]);
+    }
+}

@@ -1,0 +1,89 @@
+//! Restores a moment: replays a journal, as an adapter does when it starts, and compares the result with the hashes
+//! that the journal's adapters reported at the time.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use crate::transfer::Content;
+use anyhow::Context;
+use etcd_replica::boot::Directory;
+use etcd_replica::config::Config;
+use etcd_replica::env::Env;
+use journal_client::{Description, Journal};
+
+use crate::archive::moment::Moment;
+use crate::archive::store::{Archive, Contents, JournalRecord, Timeline};
+
+/// Chooses the timeline that was the latest at a moment, and returns it with its contents. If the archive holds several
+/// clusters, prefers the journal `name`, and then the one that was written last.
+///
+/// A timeline that was replaced is never chosen, even if its replacement cannot be restored yet, because it may end
+/// with the state that the operator has just undone.
+pub async fn choose(archive: &Archive, name: Option<&str>, moment: Moment) -> anyhow::Result<(Timeline, Contents)> {
+    let mut timelines = archive.timelines().await?;
+    if let Moment::Time(time_ms) = moment {
+        // A generation is the time of its restore.
+        timelines.retain(|(timeline, _)| timeline.generation <= time_ms);
+    }
+    let mut candidates = Vec::new();
+    for (timeline, record) in &timelines {
+        let replaces = |(later, its): &(Timeline, Option<JournalRecord>)| {
+            let stands_in = its.as_ref().is_some_and(|its| its.replaces.contains(&timeline.lineage.0));
+            // A journal that was filled from this one under another name has its lineage, but runs beside it.
+            let has_name = its.as_ref().zip(record.as_ref()).is_none_or(|(its, record)| its.name == record.name);
+            has_name && later.generation > timeline.generation && (later.lineage == timeline.lineage || stands_in)
+        };
+        if !timelines.iter().any(replaces) {
+            let contents = archive.contents(*timeline).await?;
+            let has_name = record.as_ref().zip(name).is_none_or(|(record, name)| record.name == name);
+            let written_ms = contents.timed_parts().next_back().map(|part| part.time_ms);
+            candidates.push(((has_name, written_ms), *timeline, contents));
+        }
+    }
+    let chosen = candidates.into_iter().max_by_key(|(rank, ..)| *rank);
+    let chosen = chosen.map(|(_, timeline, contents)| (timeline, contents));
+    chosen.with_context(|| format!("the archive has nothing for {moment}: see `etcd-adapter archive list`"))
+}
+
+/// Replays a journal and returns the state at its end. Whenever the replay passes a checkpoint listed in `history`, the
+/// replayed state is compared with that checkpoint. `env` says where the values are stored.
+pub async fn restore(journal: Arc<dyn Journal>, history: &Description, env: &Env) -> anyhow::Result<Content> {
+    Content::replay(&replay_config()?, env, journal, history).await
+}
+
+pub(crate) fn replay_config() -> anyhow::Result<Config> {
+    let mut config = ephemeral([])?;
+    // An adapter refuses to start if its largest allowed request does not fit into an entry of the journal. A request
+    // limit of 0 passes that check with any journal, and does no harm, because a replay serves no clients.
+    config.limits.request_bytes = 0;
+    Ok(config)
+}
+
+/// The configuration of an adapter that connects to no journal cluster, because the caller supplies the journal.
+pub fn ephemeral(flags: impl IntoIterator<Item = String>) -> anyhow::Result<Config> {
+    let args = ["etcd-adapter", "--ephemeral"].map(String::from).into_iter().chain(flags);
+    // Disable checkpoints, because this adapter has nowhere to store them.
+    Ok(Config { checkpoint_tail_bytes: None, ..Config::load(args, Default::default())? })
+}
+
+/// The environment of an adapter that keeps its store in a directory below `work`.
+pub fn env(work: &Path) -> Env {
+    Env { data_directory: Some(Arc::new(Directory::below(work))), ..Env::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use journal_client::MemoryJournal;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_journal_of_another_name_does_not_replace_a_timeline() {
+        let archive = Archive::open("memory:///shared").unwrap();
+        let prod = MemoryJournal::new("prod").describe().await.unwrap();
+        let staging = Description { name: "staging".into(), generation: prod.generation + 1, ..prod.clone() };
+        let timeline = archive.begin(&prod).await.unwrap();
+        archive.begin(&staging).await.unwrap();
+        assert_eq!(choose(&archive, Some("prod"), Moment::Newest).await.unwrap().0, timeline);
+    }
+}

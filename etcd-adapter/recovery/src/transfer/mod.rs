@@ -1,0 +1,376 @@
+//! Moves the whole state of a cluster: out of etcd's files, a journal or a store, and into a new journal or an etcd
+//! file. Clients find their keys with the same revisions, versions and leases.
+//!
+//! 1. [`Content::read`] reads an etcd database, and applies the newer commands from the etcd member's write-ahead log.
+//!    These commands get the same revisions as in etcd. If the source is a journal, [`Content::replay`] replays it
+//!    instead, and checks the result against the hashes that the journal's adapters reported. The target is not touched
+//!    until the whole source has been read.
+//! 2. [`Content::write`] writes the result as a checkpoint of the new journal, which a [`Destination`] then publishes.
+//!    [`Content::write_file`] writes an etcd database instead of a checkpoint.
+//!
+//! Memory use is bounded by the size of the index, because the values are kept in a store during the transfer. The
+//! calling task is blocked for milliseconds at a time.
+
+mod destination;
+mod line;
+mod loss;
+pub mod remote;
+
+use std::collections::BTreeSet;
+use std::io::{Read, Seek, Write};
+use std::sync::Arc;
+
+use anyhow::{Context, ensure};
+use bytes::Bytes;
+use etcd_file::{LogEnd, Reader, Stamp, Tail, Writer};
+use etcd_replica::boot::replay::replay_once;
+use etcd_replica::boot::{cluster_id, generation};
+use etcd_replica::checkpoint::write::bytes_max;
+use etcd_replica::config::Config;
+use etcd_replica::env::Env;
+use etcd_replica::partitions::{self, Defaults, InForce};
+use etcd_replica::store::{Batch, Origin, Staged, Store};
+use etcd_state::checkpoint::{Encoder, Manifest};
+use etcd_state::command::{Command, EntryBody, Hello, LEVEL, Put};
+use etcd_state::mvcc::{
+    At, ContentHash, HashKv, KvHash, Member, MetaKey, Outcome, Refusal, Restore, Revision, Row, State, apply, etcd_row,
+};
+use journal_client::{Description, Entry, Journal, JournalIdentity, Registered};
+use proto::{Lineage, Position};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::task::yield_now;
+
+pub use self::destination::Destination;
+pub use self::line::Line;
+
+/// The first position of the new journal. It must be above 1, because an adapter assumes that a journal that begins at
+/// 1 holds the complete history. It is far above 1 to leave room for a later restore of this journal: the restored
+/// journal begins up to 64 positions earlier than the original.
+pub const FIRST: Position = Position(1000);
+
+/// Bytes of keys and values that are written to the store at once.
+const PART_BYTES: usize = 32 << 20;
+/// Maximum number of rows in one read from the store.
+const PIECE_ROWS: usize = 4096;
+/// Limit on the bytes of one read from the store.
+const PIECE_BYTES: usize = 4 << 20;
+
+/// Called with the number of rows that are done, and the bytes of their keys and values.
+pub type Progress<'a> = &'a mut dyn FnMut(u64, u64);
+
+/// The place in a journal that a state comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Source {
+    pub journal: JournalIdentity,
+    /// The state holds all entries below this position.
+    pub position: Position,
+}
+
+/// The state of a cluster.
+pub struct Content {
+    state: State,
+    store: Store,
+    /// Where etcd's write-ahead log ended, if the source had one.
+    pub log_end: Option<LogEnd>,
+    /// `None` for the files of an etcd.
+    pub source: Option<Source>,
+    /// The highest generation that the reader of the source has seen. A restore gets a higher one.
+    pub generation_above: u64,
+    /// The members that the new journal begins with. There are none, unless the caller adds them.
+    pub members: Vec<Member>,
+}
+
+impl Content {
+    /// The revision, and the numbers of keys, leases and users, for messages.
+    pub fn summary(&self) -> String {
+        let state = self.state();
+        let (keys, leases, users) = (state.index().live(), state.leases().len(), state.auth().users().len());
+        format!("revision {}, {keys} keys, {leases} leases and {users} users", state.revision())
+    }
+
+    /// The state of a store, which was filled from this journal.
+    pub fn of_store(journal: JournalIdentity, store: Store, state: State) -> Content {
+        let source = Some(Source { journal, position: state.applied() });
+        Content { state, store, log_end: None, source, generation_above: journal.generation, members: Vec::new() }
+    }
+
+    /// Reads an etcd database. If it comes from a member's data directory, also applies the newer entries of that
+    /// member's write-ahead log (`log`). `store` must be empty.
+    pub async fn read<F: Read + Seek, R: Read>(
+        reader: &mut Reader<F>,
+        log: Option<Tail<R>>,
+        store: Store,
+        progress: Progress<'_>,
+    ) -> anyhow::Result<Content> {
+        let mut restore = Restore::import(reader.imported.clone());
+        let (mut part, mut part_bytes, mut done) = (Vec::new(), 0, Done::default());
+        loop {
+            let rows = reader.rows()?;
+            let is_last = rows.is_empty();
+            for row in &rows {
+                restore.row(row)?;
+                part_bytes += bytes_of(row);
+            }
+            done.add(&rows, progress);
+            part.extend(rows);
+            if is_last || part_bytes >= PART_BYTES {
+                part_bytes = 0;
+                store.append(std::mem::take(&mut part))?;
+            }
+            if is_last {
+                break;
+            }
+            yield_now().await;
+        }
+        let (state, members) = (restore.finish()?, Vec::new());
+        let mut content = Content { state, store, log_end: None, source: None, generation_above: 0, members };
+        if let Some(mut log) = log {
+            content.follow(log.by_ref().map(|command| Ok(command?)), done, progress).await?;
+            content.log_end = Some(log.log_end());
+        }
+        // The stamp is void if etcd's log has changed keys since.
+        if let Some(Stamp { key, lineage, generation, position, revision }) = reader.stamp
+            && revision == content.state.revision()
+        {
+            let journal = JournalIdentity { key, lineage: Lineage(lineage), generation };
+            content.source = Some(Source { journal, position: Position(position) });
+            content.generation_above = generation;
+        }
+        content.state.forget(Revision::MAX, usize::MAX);
+        Ok(content)
+    }
+
+    /// Gives a revision that no client has seen to each key that was written after `revision`. Ends all producers.
+    ///
+    /// This is for writes that may be a deposed leader's. They are kept, because they may also have been acknowledged.
+    /// But the next leader may have given their revisions to other values of the same keys, and a client that has seen
+    /// those would take its copy for the current one.
+    pub async fn renumber_after(&mut self, revision: Revision, now_ms: u64) -> anyhow::Result<()> {
+        let (mut from, mut keys) = (At::start_of(revision + 1), BTreeSet::new());
+        while let Some(rows) = self.rows(&mut from)? {
+            keys.extend(
+                rows.iter().filter_map(|row| self.state.index().live_version(&row.key)).map(|it| it.0.to_vec()),
+            );
+        }
+        if keys.is_empty() {
+            return Ok(());
+        }
+        let Content { state, store, .. } = self;
+        // A fixed list of members would refuse the temporary producer.
+        state.move_to(state.cluster(), state.applied());
+        let raise = generation::first_entry(state.generation() + 1, state.revision(), now_ms);
+        apply(state, state.applied(), &raise, store)?;
+        let (raised, count) = (state.revision(), keys.len());
+        let put = |key: Vec<u8>| Put { key: key.into(), ignore_value: true, ignore_lease: true, ..Put::default() };
+        let puts = keys.into_iter().map(|key| anyhow::Ok(Command::Put(put(key))));
+        self.follow(puts, Done::default(), &mut |_, _| ()).await?;
+        ensure!(self.state.revision() == raised + count as Revision, "some keys could not be given a new revision");
+        self.state.forget(Revision::MAX, usize::MAX);
+        Ok(())
+    }
+
+    /// Applies commands, such as those of etcd's write-ahead log. The state machine accepts them only in the entries of
+    /// a producer (an adapter's session as a writer). So this function begins a temporary producer with a `Hello`, and
+    /// wraps each command in an entry of that producer.
+    async fn follow(
+        &mut self,
+        log: impl Iterator<Item = anyhow::Result<Command>>,
+        mut done: Done,
+        progress: Progress<'_>,
+    ) -> anyhow::Result<()> {
+        let Content { state, store, .. } = self;
+        let (name, replaces) = ("import".to_owned(), Position::NONE);
+        let (peer_urls, client_urls) = (Vec::new(), Vec::new());
+        let hello = Hello { name, peer_urls, client_urls, nonce: 1, replaces, level: LEVEL, node: None };
+        let producer = state.applied();
+        apply(state, producer, &EntryBody::hello(hello), store)?;
+        let origin = Origin { journal: 0, entry: Position::NONE, checksum: 0, dispute: None };
+        let mut batch = Batch::default();
+        for (command, seq) in log.zip(1..) {
+            let (commands, callers) = (vec![command?], Vec::new());
+            let body = EntryBody { producer, seq, level: 1, status_report: None, commands, callers };
+            let position = state.applied();
+            let applied = apply(state, position, &body, &Staged { store, batch: &batch })?;
+            // Most refusals are harmless, because etcd refused the same command. But etcd has no counterpart of the two
+            // refusals below. If one of them occurs, etcd has applied the command, and the imported state would differ
+            // from etcd's.
+            let differs = |refusal: &&Refusal| matches!(refusal, Refusal::Panicked(_) | Refusal::TooManyKeys);
+            let refusal = applied.replies.iter().find_map(|reply| reply.result.as_ref().err().filter(differs));
+            ensure!(
+                applied.outcome == Outcome::Taken && refusal.is_none(),
+                "etcd applied a request in its WAL that this program refuses ({}): start that etcd again, \
+                 and import a snapshot of it",
+                refusal.map_or_else(|| "the whole entry".to_owned(), |refusal| format!("{refusal:?}"))
+            );
+            done.add(&applied.changes, progress);
+            batch.add(applied.changes, &applied.dirty);
+            if batch.bytes() >= PART_BYTES {
+                store.write(&std::mem::take(&mut batch).seal(state, origin))?;
+            }
+            yield_now().await;
+        }
+        Ok(store.write(&batch.seal(state, origin))?)
+    }
+
+    /// The state at the end of a journal. On the way, the replay compares its state with the hashes that the journal's
+    /// adapters reported at the time, and with each checkpoint in `history` that it passes. Fails if they differ.
+    pub async fn replay(
+        config: &Config,
+        env: &Env,
+        journal: Arc<dyn Journal>,
+        history: &Description,
+    ) -> anyhow::Result<Content> {
+        let (store, state, _) = replay_once(config, env, journal, history).await?;
+        Ok(Content::of_store(history.identity(), store, state))
+    }
+
+    pub fn state(&self) -> &State {
+        &self.state
+    }
+
+    /// The partition table that adapters will put in force, with quotas only where the table itself sets them.
+    pub fn partitions(&self) -> anyhow::Result<Option<InForce>> {
+        let source = partitions::Source::at(&self.state, self.state.revision());
+        let rows = if let partitions::Source::Key(at) = source { self.store.rows(&[at])? } else { Vec::new() };
+        let value = rows.first().map(|row| (row.at.main, &row.value[..]));
+        Ok(InForce::of_store(value, source == partitions::Source::Kubernetes, Defaults::default(), None))
+    }
+
+    /// Reads the next rows, starting at `from`, and advances `from` past them. Returns only the rows that are visible
+    /// at or above the compact revision. `None` after the last row.
+    fn rows(&self, from: &mut At) -> anyhow::Result<Option<Vec<Row>>> {
+        let mut rows = self.store.scan(*from, At::end_of(self.state.revision()), PIECE_ROWS, PIECE_BYTES)?;
+        let Some(last) = rows.last() else { return Ok(None) };
+        *from = At { main: last.at.main, sub: last.at.sub + 1 };
+        // The store may still hold compacted rows, which the index has forgotten. They exist if etcd's write-ahead log
+        // contained a compaction, or if etcd had not finished an earlier one.
+        rows.retain(|row| self.state.index().knows(&row.key, row.at));
+        Ok(Some(rows))
+    }
+
+    /// etcd's `HashKV` at a revision that is readable.
+    pub fn hash_kv(&self, revision: Revision) -> anyhow::Result<KvHash> {
+        let (mut hash, mut from) = (HashKv::new(revision, self.state.compact_revision()), At::default());
+        while let Some(rows) = self.rows(&mut from)? {
+            rows.iter().for_each(|row| hash.row(self.state.index(), row));
+        }
+        Ok(hash.finish())
+    }
+
+    /// Writes an etcd database, as `etcdctl snapshot save` does. The rows are read twice, because the first pages of
+    /// the file depend on the lengths of all rows.
+    pub fn write_file(&self, file: &mut impl Write, progress: Progress<'_>) -> anyhow::Result<()> {
+        let (mut from, mut lengths, mut buffer) = (At::default(), Vec::new(), Vec::new());
+        while let Some(rows) = self.rows(&mut from)? {
+            lengths.extend(rows.iter().map(|row| {
+                buffer.clear();
+                etcd_row::put_key(&mut buffer, row.at, row.is_tombstone());
+                etcd_row::put_value(&mut buffer, row);
+                buffer.len()
+            }));
+        }
+        buffer.clear();
+        let term = self.state.term().max(1);
+        let stamp = self.source.map(|Source { journal, position }| Stamp {
+            key: journal.key,
+            lineage: journal.lineage.0,
+            generation: journal.generation,
+            position: position.0,
+            revision: self.state.revision(),
+        });
+        let mut writer = Writer::new(&self.state, term, stamp, lengths.into_iter(), &mut buffer);
+        let (mut from, mut done) = (At::default(), Done::default());
+        while let Some(rows) = self.rows(&mut from)? {
+            writer.rows(&rows, &mut buffer);
+            file.write_all(&buffer)?;
+            buffer.clear();
+            done.add(&rows, progress);
+        }
+        writer.finish(&mut buffer).ok().context("the store has changed while it was read")?;
+        Ok(file.write_all(&buffer)?)
+    }
+
+    /// Writes this content as the initial state of a new journal. The journal must begin at [`FIRST`] and be empty.
+    pub async fn write(&mut self, journal: &dyn Journal, progress: Progress<'_>) -> anyhow::Result<()> {
+        let description = journal.describe().await?;
+        let position = Position(FIRST.0 - 1);
+        self.state.move_to(cluster_id(&description), position);
+        self.state.keep_members(self.members.clone());
+        let state = &self.state;
+
+        let mut encoder = Encoder::with_pieces_of(description.entry_bytes_max.try_into().unwrap_or(usize::MAX))?;
+        let members = state.members().map(|member| MetaKey::Member(member.id));
+        for key in
+            state.leases().keys().map(|id| MetaKey::Lease(*id)).chain(members).chain([MetaKey::Auth, MetaKey::Scalars])
+        {
+            encoder.record(key, &state.record(key).context("a record is missing")?)?;
+        }
+        let id = journal.begin_checkpoint(None, bytes_max(state)).await?;
+        let stream = journal.checkpoint(id).appender().await?;
+        let (mut end, mut bytes) = (Position::NONE, 0);
+        let mut append = async |pieces: Vec<Bytes>| {
+            bytes += pieces.iter().map(|piece| piece.len() as u64).sum::<u64>();
+            for ticket in stream.append(pieces.into_iter().map(Entry::new).collect()).await {
+                end = ticket.await?.next();
+            }
+            anyhow::Ok(())
+        };
+        let (mut from, mut done) = (At::default(), Done::default());
+        while let Some(rows) = self.rows(&mut from)? {
+            let mut pieces = Vec::new();
+            for row in &rows {
+                encoder.row(row)?;
+                pieces.extend(std::iter::from_fn(|| encoder.piece()));
+            }
+            append(pieces).await?;
+            done.add(&rows, progress);
+            yield_now().await;
+        }
+        let content_hash = ContentHash::of(state);
+        let manifest = Manifest {
+            position,
+            revision: state.revision(),
+            compact_revision: state.compact_revision(),
+            state_hash: state.hash(),
+            content_hash,
+            ..Manifest::default()
+        };
+        append(encoder.finish(manifest)?).await?;
+        let hash = journal_client::ContentHash(content_hash);
+        let registered = Registered { position, end, bytes, hash, registered_ms: 0, tail_bytes: 0 };
+        Ok(journal.finish_checkpoint(id, registered).await?)
+    }
+}
+
+/// Runs a step to completion. Fails if the process receives SIGTERM or SIGINT first.
+pub async fn unless_stopped<T>(step: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    until_stopped(step).await?.context("interrupted")?
+}
+
+/// Runs the work to completion. Returns `None` if the process receives SIGTERM or SIGINT first.
+pub async fn until_stopped<T>(work: impl Future<Output = T>) -> anyhow::Result<Option<T>> {
+    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    Ok(tokio::select! {
+        done = work => Some(done),
+        _ = terminate.recv() => None,
+        _ = interrupt.recv() => None,
+    })
+}
+
+#[derive(Default)]
+struct Done {
+    rows: u64,
+    bytes: u64,
+}
+
+impl Done {
+    fn add(&mut self, rows: &[Row], progress: Progress<'_>) {
+        self.rows += rows.len() as u64;
+        self.bytes += rows.iter().map(bytes_of).sum::<usize>() as u64;
+        progress(self.rows, self.bytes);
+    }
+}
+
+fn bytes_of(row: &Row) -> usize {
+    row.key.len() + row.value.len()
+}

@@ -1,0 +1,129 @@
+//! Gets the state of a running adapter through its client port. This needs no journal, and so no majority.
+
+use std::io::{ErrorKind, Write};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow};
+use etcd_replica::summary::{SUMMARY_METADATA, Summary};
+use journal_client::Connector;
+use journal_client::transport::{Channel, ChannelOptions};
+use proto::etcd::auth_client::AuthClient;
+use proto::etcd::maintenance_client::MaintenanceClient;
+use proto::etcd::{AuthenticateRequest, SnapshotRequest};
+use tokio::time::timeout;
+use tonic::metadata::AsciiMetadataValue;
+use tonic::{Code, Request, Response, Status};
+
+/// Longest wait for a login, a status, or the next piece of a snapshot. It is longer than an adapter's own request
+/// timeout, so that the adapter's reason arrives first.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// Longest wait for a connection, which is how long a dead machine delays a command.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Attempts to log in. The first one times out if the adapter has not noticed yet that its journal is lost.
+const LOGIN_TRIES: u32 = 3;
+
+/// Why an adapter gave no summary.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Unheard {
+    Silent(String),
+    /// A server is there, but TLS, the login or the call failed.
+    Refuses(String),
+}
+
+/// How to reach adapters.
+#[derive(Clone)]
+pub struct Dialer {
+    pub connector: Arc<dyn Connector>,
+    /// `NAME:PASSWORD` of a user with the role `root`.
+    pub user: Option<String>,
+}
+
+impl Dialer {
+    pub fn channel(&self, address: &str) -> anyhow::Result<Channel> {
+        // Ping rarely, because an adapter closes a connection that pings too often, as etcd does.
+        let options = ChannelOptions {
+            keep_alive_interval: TIMEOUT,
+            keep_alive_timeout: TIMEOUT,
+            connect_timeout: CONNECT_TIMEOUT,
+            ..ChannelOptions::default()
+        };
+        Ok(journal_client::transport::channel(address, self.connector.clone(), &options)?)
+    }
+
+    /// Asks an adapter for its summary, for at most `max_wait`.
+    pub async fn summary(&self, address: &str, max_wait: Duration) -> Result<Summary, Unheard> {
+        let asking = async {
+            // Connect once by hand, because a failed call does not tell a wrong certificate from a dead machine.
+            self.connector.connect(address).await.map_err(|error| match error.kind() {
+                ErrorKind::InvalidData | ErrorKind::InvalidInput => Unheard::Refuses(error.to_string()),
+                ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset => Unheard::Refuses(error.to_string()),
+                _ => Unheard::Silent(error.to_string()),
+            })?;
+            self.ask_summary(address).await.map_err(|error| Unheard::Refuses(format!("{error:#}")))
+        };
+        timeout(max_wait, asking).await.unwrap_or_else(|_| Err(Unheard::Silent("no answer".into())))
+    }
+
+    async fn ask_summary(&self, address: &str) -> anyhow::Result<Summary> {
+        let channel = self.channel(address)?;
+        let mut request = request(SnapshotRequest {}, &log_in(channel.clone(), self.user.as_deref()).await?);
+        request.metadata_mut().insert(SUMMARY_METADATA, AsciiMetadataValue::from_static("true"));
+        let mut messages = call(MaintenanceClient::new(channel).snapshot(request)).await?;
+        let message = messages.message().await.map_err(explain)?.context("its answer is empty")?;
+        serde_json::from_slice(&message.blob).context("it is no adapter of this release")
+    }
+
+    /// Writes an adapter's snapshot to `file`. `progress` gets the bytes received, and the bytes in all.
+    pub async fn save(
+        &self,
+        address: &str,
+        file: &mut impl Write,
+        progress: &mut dyn FnMut(u64, u64),
+    ) -> anyhow::Result<()> {
+        let channel = self.channel(address)?;
+        let token = log_in(channel.clone(), self.user.as_deref()).await?;
+        let mut pieces = call(MaintenanceClient::new(channel).snapshot(request(SnapshotRequest {}, &token))).await?;
+        let mut bytes = 0;
+        while let Some(piece) = timeout(TIMEOUT, pieces.message()).await.context("no answer")?.map_err(explain)? {
+            file.write_all(&piece.blob)?;
+            bytes += piece.blob.len() as u64;
+            progress(bytes, piece.remaining_bytes.saturating_add(bytes));
+        }
+        Ok(file.flush()?)
+    }
+}
+
+/// Logs in as `NAME:PASSWORD`. Returns a token, or `None` if there is no user or authentication is not enabled.
+pub async fn log_in(channel: Channel, user: Option<&str>) -> anyhow::Result<Option<AsciiMetadataValue>> {
+    let Some(user) = user else { return Ok(None) };
+    let (name, password) = user.split_once(':').context("write --user as NAME:PASSWORD")?;
+    let login = AuthenticateRequest { name: name.into(), password: password.into() };
+    let (mut client, mut tries) = (AuthClient::new(channel), 1);
+    loop {
+        match timeout(TIMEOUT, client.authenticate(login.clone())).await.context("no answer")? {
+            Ok(answer) => return Ok(Some(answer.into_inner().token.parse()?)),
+            Err(status) if status.message().contains("authentication is not enabled") => return Ok(None),
+            Err(status) if status.message().contains("request timed out") && tries < LOGIN_TRIES => tries += 1,
+            Err(status) => return Err(explain(status)),
+        }
+    }
+}
+
+pub fn request<T>(message: T, token: &Option<AsciiMetadataValue>) -> Request<T> {
+    let mut request = Request::new(message);
+    if let Some(token) = token {
+        request.metadata_mut().insert("token", token.clone());
+    }
+    request
+}
+
+pub async fn call<T>(answer: impl Future<Output = Result<Response<T>, Status>>) -> anyhow::Result<T> {
+    Ok(timeout(TIMEOUT, answer).await.context("no answer")?.map_err(explain)?.into_inner())
+}
+
+fn explain(status: Status) -> anyhow::Error {
+    let needs_root = status.code() == Code::PermissionDenied || status.message().contains("user name is empty");
+    let message = if status.message().is_empty() { status.code().description() } else { status.message() };
+    anyhow!("{message}{}", if needs_root { " (pass --user root:PASSWORD)" } else { "" })
+}

@@ -1,0 +1,178 @@
+//! What the tests of archives share: an adapter on a journal whose clock they set.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use etcd_recovery::archive::copy::{Copier, Found, Open};
+use etcd_recovery::archive::journal::ArchivedJournal;
+use etcd_recovery::archive::moment::{Moment, end_in_archive};
+use etcd_recovery::archive::store::{Archive, Contents, Timeline};
+use etcd_recovery::metrics::Metrics;
+use etcd_recovery::rehearsal::verify;
+use etcd_recovery::restore::{env, restore};
+use etcd_replica::auth::Credentials;
+use etcd_replica::config::Config;
+use etcd_server::adapter::Adapter;
+use futures::FutureExt;
+use journal_client::{Journal, MemoryJournal};
+use proto::Position;
+use proto::etcd::{PutRequest, RangeRequest};
+use tempfile::TempDir;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+
+pub const TIMEOUT: Duration = Duration::from_secs(60);
+/// The maximum entry size of the test journals. A request must fit into an entry, but an adapter's default request
+/// limit is larger than this size. So the tests lower that limit with the flag `REQUEST_BYTES_MAX`.
+pub const ENTRY_BYTES_MAX: usize = 1 << 20;
+pub const REQUEST_BYTES_MAX: &str = "--max-request-bytes=500000";
+
+/// A temporary directory in memory. The tests keep archives there, because the archiver syncs each file that it writes.
+/// On a slow disk the archiver would fall behind, and entries would be trimmed from the journal before it has copied
+/// them.
+pub fn memory_dir() -> TempDir {
+    tempfile::tempdir_in("/dev/shm").unwrap()
+}
+
+/// A cluster of one adapter.
+pub struct World {
+    pub journal: MemoryJournal,
+    /// The journal's clock, in milliseconds since 1970.
+    pub clock: Arc<AtomicU64>,
+    pub adapter: Adapter,
+    /// The metrics that all archivers share.
+    pub metrics: Arc<Metrics>,
+    pub _dir: TempDir,
+}
+
+impl World {
+    pub async fn begin() -> World {
+        let journal = MemoryJournal::with_entry_bytes_max("archived", ENTRY_BYTES_MAX);
+        let clock = Arc::new(AtomicU64::new(1_000_000));
+        let now = clock.clone();
+        journal.set_clock(move || now.load(Ordering::Relaxed));
+        let dir = tempfile::tempdir().unwrap();
+        let flags = ["--checkpoint-tail-bytes=20000", "--listen-client-urls=http://127.0.0.1:0", REQUEST_BYTES_MAX];
+        let flags =
+            ["etcd-adapter", "--ephemeral", "--advertise-client-urls=http://127.0.0.1:1"].into_iter().chain(flags);
+        let config = Config::load(flags, BTreeMap::new()).unwrap();
+        let config = Config { checkpoint_every: Duration::from_millis(50), ..config };
+        let adapter = Adapter::start_in(config, env(dir.path()), Some(Arc::new(journal.clone())), None).await.unwrap();
+        World { journal, clock, adapter, metrics: Arc::default(), _dir: dir }
+    }
+
+    /// Advances the journal's clock by a millisecond and puts a key. Returns the new time and the revision.
+    pub async fn put(&self, value: usize) -> (u64, i64) {
+        let now = self.clock.fetch_add(1, Ordering::Relaxed) + 1;
+        put(&self.adapter, value).await;
+        (now, self.adapter.shared.replica.view.revision())
+    }
+
+    /// Starts an archiver, which copies the journal's entries and every checkpoint until the returned task is aborted.
+    pub fn archive(&self, archive: &Archive) -> JoinHandle<()> {
+        self.archive_with(archive, Duration::from_millis(1), None)
+    }
+
+    /// Like `archive`, but with the given checkpoint interval and retention time.
+    pub fn archive_with(
+        &self,
+        archive: &Archive,
+        checkpoint_every: Duration,
+        keep: Option<Duration>,
+    ) -> JoinHandle<()> {
+        let journal = self.journal.clone();
+        let open: Open = Arc::new(move |_| Found::of(journal.clone()).boxed());
+        let (name, every, metrics) = ("archived".parse().unwrap(), Duration::from_millis(20), self.metrics.clone());
+        let copier = Copier { open, name, archive: archive.clone(), every, checkpoint_every, keep, metrics };
+        tokio::spawn(async move { copier.run(std::future::pending()).await.unwrap() })
+    }
+
+    pub async fn timeline(&self) -> Timeline {
+        Timeline::of(&self.journal.describe().await.unwrap())
+    }
+}
+
+pub async fn put(adapter: &Adapter, value: usize) {
+    let value = format!("{value} {}", "x".repeat(400)).into_bytes().into();
+    let request = PutRequest { key: b"k"[..].into(), value, ..PutRequest::default() };
+    adapter.shared.put(&Credentials::default(), request).await.unwrap();
+}
+
+/// Reads back the number that the last `put` stored.
+pub async fn get(adapter: &Adapter) -> usize {
+    let request = RangeRequest { key: b"k"[..].into(), ..RangeRequest::default() };
+    let made = adapter.shared.range(&Credentials::default(), request).await.unwrap();
+    let value = String::from_utf8(made.message.kvs[0].value.to_vec()).unwrap();
+    value.split(' ').next().unwrap().parse().unwrap()
+}
+
+/// Waits until the archive's contents satisfy `has`.
+pub async fn until(archive: &Archive, timeline: Timeline, has: impl Fn(&Contents) -> bool) -> Contents {
+    let waiting = async {
+        loop {
+            match archive.contents(timeline).await {
+                Ok(contents) if has(&contents) => return contents,
+                _ => sleep(Duration::from_millis(50)).await,
+            }
+        }
+    };
+    timeout(TIMEOUT, waiting).await.expect("the archive gets the expected contents")
+}
+
+/// The revision that the cluster had at a moment, according to a restore.
+pub async fn restored(archive: &Archive, timeline: Timeline, time_ms: u64) -> anyhow::Result<i64> {
+    let end = end_in_archive(archive, &archive.contents(timeline).await?, Moment::Time(time_ms)).await?;
+    let (journal, history) = ArchivedJournal::open(archive, timeline, end.until).await?;
+    let work = tempfile::tempdir()?;
+    Ok(restore(Arc::new(journal), &history, &env(work.path())).await?.state().revision())
+}
+
+/// Writes and archives entries, then restores moments before, between and after the archived checkpoints. Finally, runs
+/// the archiver with a short retention period, and checks that moments within that period can still be restored, but
+/// older ones cannot.
+pub async fn any_moment_is_restored(archive: &Archive) {
+    let world = World::begin().await;
+    let copying = world.archive(archive);
+    let (timeline, mut puts) = (world.timeline().await, Vec::new());
+    until(archive, timeline, |contents| contents.end().is_some()).await;
+    for value in 0..300 {
+        puts.push(world.put(value).await);
+    }
+    until(archive, timeline, |contents| !contents.checkpoints.is_empty()).await;
+    // The adapter writes the next checkpoint only when the new entries together are larger than the last checkpoint.
+    // That checkpoint may hold all 300 puts, so write more than 300 new ones.
+    for value in 300..1000 {
+        puts.push(world.put(value).await);
+    }
+    let tail = world.journal.check_tail().await.unwrap().tail;
+    let contents = until(archive, timeline, |it| it.checkpoints.len() > 1 && it.end() >= Some(tail)).await;
+    copying.abort();
+    for (time_ms, revision) in [puts[3], puts[299], puts[600], puts[999]] {
+        assert_eq!(restored(archive, timeline, time_ms).await.unwrap(), revision, "at {time_ms}");
+    }
+    let work = tempfile::tempdir().unwrap();
+    let (base, end) = verify(archive, timeline, &env(work.path())).await.unwrap();
+    assert!(contents.checkpoints.iter().any(|it| it.position > base && it.position < end), "a checkpoint is compared");
+
+    const KEPT: usize = 100;
+    let copying = world.archive_with(archive, Duration::from_millis(1), Some(Duration::from_millis(KEPT as u64)));
+    let deleted = async {
+        while !archive.contents(timeline).await.is_ok_and(|contents| contents.parts[0].from > Position(1)) {
+            for value in 0..100 {
+                puts.push(world.put(value).await);
+            }
+        }
+    };
+    timeout(TIMEOUT, deleted).await.expect("old moments are deleted");
+    let tail = world.journal.check_tail().await.unwrap().tail;
+    until(archive, timeline, |contents| contents.end() >= Some(tail)).await;
+    copying.abort();
+    let (time_ms, revision) = puts[puts.len() - 1 - KEPT];
+    assert_eq!(restored(archive, timeline, time_ms).await.unwrap(), revision, "the oldest moment that is kept");
+    assert!(
+        restored(archive, timeline, puts[3].0).await.is_err(),
+        "a moment outside the retention period was restored"
+    );
+}

@@ -1,0 +1,668 @@
+//! Apply loop: the one task that follows the journal's tail and executes its entries (state machine replication).
+//!
+//! It decodes entries, lets the `mvcc` state machine compute their effects, and writes the changes in one batch (group
+//! commit). Then it publishes the new revision to readers, notifies the watchers, and answers the waiting clients,
+//! always in this order. A store failure ends the process. If an entry needs a higher feature level than this program
+//! supports, apply stops before that entry.
+
+mod alarms;
+mod comparison;
+mod maintenance;
+mod markers;
+mod source;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use futures::{FutureExt, StreamExt};
+use journal_client::{Journal, Run, TailEntry, TailError};
+use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
+use proto::{NodeId, Position, Trouble};
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::checkpoint::votes::Votes;
+use crate::config::FORGET_AFTER;
+use crate::divergence::agreement::Agreement;
+use crate::divergence::history::{Dispute, History};
+use crate::env::{Drive, Hashes, Replays};
+use crate::failover::served::ServedPosition;
+use crate::lease_clock::LeaseClock;
+use crate::linearizable::ReadConfirmation;
+use crate::metrics::Metrics;
+use crate::process::liveness::Work;
+use crate::process::store_space::StoreSpace;
+use crate::proposal::{AppliedEntry, Proposer};
+use crate::snapshot::Snapshots;
+use crate::store::{Batch, Origin, Staged, Store, StoreError};
+use crate::view::{Published, ReadError, View};
+use crate::watch::Hub;
+use alarms::Alarms;
+use maintenance::FORGET_EVERY;
+pub use source::JournalSource;
+
+use etcd_state::command::{self, Command, DecodeError, EntryBody};
+use etcd_state::mvcc::{
+    Answer, Application, Applied, MetaKey, Outcome, Refusal, Revision, Skipped, State, Step, ValueLost,
+};
+
+/// Maximum number of runs (parts of the tail stream) that are applied and written together. Apply takes only runs that
+/// have already arrived.
+const RUNS_MAX: usize = 64;
+/// Size in bytes above which a batch is written, even if more entries are ready. The limit counts the bytes to be
+/// written to the store instead of the size of the entries, because a small entry may write a lot.
+const BATCH_BYTES_MAX: usize = 8 << 20;
+/// A long entry is applied in steps, and the state is unlocked for readers between them. One step changes this many
+/// keys. A step of this size takes about a millisecond.
+const STEP_KEYS: usize = 1000;
+/// Pause between attempts to read the tail.
+const RETRY: Duration = Duration::from_millis(100);
+/// If a tail stream delivers no entry for this long although the journal has more entries, apply opens a new stream.
+const STARVED_AFTER: Duration = Duration::from_secs(2);
+
+/// Why apply ended. After `Diverged` and `Gap` the adapter rebuilds its store; all others end the process.
+#[derive(Debug, thiserror::Error)]
+pub enum Fatal {
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    Lost(#[from] ValueLost),
+    #[error(transparent)]
+    Read(#[from] ReadError),
+    /// The store failed in another task: one that answers a client, flushes or sweeps.
+    #[error("the store failed: {0}")]
+    Broken(String),
+    #[error("the journal begins at {start} now, and this adapter has applied up to {applied} only")]
+    Gap { start: Position, applied: Position },
+    #[error("this member was removed from the cluster")]
+    Removed,
+    /// The member list has no place for this adapter.
+    #[error(transparent)]
+    NoMember(Refusal),
+    /// The store must be dropped and rebuilt from the journal.
+    #[error("this adapter's state at {position} differs from that of other adapters")]
+    Diverged { position: Position },
+}
+
+impl Fatal {
+    /// The end of an adapter whose `Hello` is refused for good.
+    pub fn of_hello(refusal: Refusal) -> Fatal {
+        if refusal == Refusal::HelloRemoved { Fatal::Removed } else { Fatal::NoMember(refusal) }
+    }
+}
+
+/// The apply task's status, for health checks and metrics.
+#[derive(Debug, Clone, Copy)]
+pub struct ApplyStatus {
+    pub applied: Position,
+    pub hash: u128,
+    pub flushed: Position,
+    /// When `applied` last advanced.
+    pub since: Instant,
+    /// Feature level of the entry that stopped apply.
+    pub stopped_by_level: Option<u32>,
+    /// Set if the replayed state differs from the state that adapters reported when they first applied the same entries
+    /// (a disputed replay). Updated only while the adapter catches up.
+    pub dispute: Option<Dispute>,
+    /// The last position at which another live adapter's state hash differed from ours.
+    pub disagrees: Option<Position>,
+    /// Whether our state lacks a majority among the compared adapters, counting this one.
+    pub doubtful: bool,
+    /// Number of other adapters' reports that were compared with our state.
+    pub compared: u64,
+    /// Number of those comparisons that ended in a disagreement.
+    pub disagreed: u64,
+    /// How often apply has seen the journal's Raft term rise.
+    pub terms: u64,
+    pub last_term: u64,
+}
+
+/// Shared between the apply task and the tasks that report its status.
+pub type SharedApplyStatus = Arc<Mutex<ApplyStatus>>;
+
+/// The services that apply notifies once the adapter proposes commands and serves clients. While the adapter catches up
+/// at its start, apply has no subscribers.
+pub struct Subscribers {
+    pub name: String,
+    pub node: Option<NodeId>,
+    pub proposer: Proposer,
+    pub reads: ReadConfirmation,
+    pub hub: Hub,
+    pub leases: Arc<Mutex<LeaseClock>>,
+    /// Called with this process's member ID when its `Hello` is applied. Returns `false` if this process has already
+    /// served under a different member ID.
+    pub member: Box<dyn Fn(u64) -> bool + Send>,
+}
+
+/// The task's state.
+pub struct Applier {
+    state: Arc<RwLock<State>>,
+    store: Store,
+    pub view: View,
+    /// The hash that identifies the journal (see `boot::journal_key`).
+    journal: u64,
+    drive: Drive,
+    pub apply_status: SharedApplyStatus,
+    pub metrics: Arc<Metrics>,
+    /// Reports progress within a long entry, so that the supervisor does not mistake that entry for a hang.
+    pub work: Work,
+    pub snapshots: Snapshots,
+    /// The content hashes that adapters report after the markers of checkpoints.
+    pub votes: Arc<Mutex<Votes>>,
+    /// The running computation of this adapter's own content hash. Dropping the guard cancels the computation.
+    hashing: Option<DropGuard>,
+    /// Content hashes of the checkpoints that were registered at the start, by the positions of their markers.
+    registered: BTreeMap<Position, u128>,
+    subscribers: Option<Subscribers>,
+    /// This adapter's newest producer.
+    own: Option<Position>,
+    agreement: Agreement,
+    alarms: Alarms,
+    /// Compares the replayed state with the hashes that adapters reported earlier. Used until the adapter serves
+    /// clients.
+    history: History,
+    pub replays: Replays,
+    hashes: Option<Hashes>,
+    /// The time and position of the replayed entry that took longest, without the write to the store.
+    pub slowest: (Duration, Position),
+    last_flush: Instant,
+    flushing: Arc<AtomicBool>,
+    pub forget_after: Duration,
+    /// The file that records the served position. Apply updates it before clients can see a new state. `None` for an
+    /// ephemeral adapter, and if the environment (`Env`) replaces the data directory, as tests do.
+    pub served_position: Option<ServedPosition>,
+    /// Compactions whose old versions are still in the index. Holds the time when each was applied, and its revision.
+    compactions: VecDeque<(Instant, Revision)>,
+    /// The compaction whose versions the index is forgetting now. Holds the time when forgetting began, and the
+    /// compaction's revision.
+    forgetting: Option<(Instant, Revision)>,
+    /// Earliest time of the next step of forgetting.
+    forget_next: Instant,
+    /// A compaction whose versions the index has forgotten, and whose rows still wait for a sweep. Holds the time when
+    /// forgetting began, and the compaction's revision.
+    forgotten: Option<(Instant, Revision)>,
+    /// The running sweep. Aborted when the applier is dropped, because the sweep holds the store open.
+    sweep: Option<AbortOnDropHandle<()>>,
+    /// The floor of the last sweep that began with [`Depth::Full`](crate::store::Depth::Full).
+    full_sweep_floor: Revision,
+    /// The state's logical size in bytes after the last [`Applier::clear`].
+    cleared: u64,
+    /// The disk space of the store. `None` if the store is not in a data directory.
+    pub store_space: Option<StoreSpace>,
+}
+
+impl Applier {
+    pub fn new(state: State, store: Store, journal: u64, drive: Drive) -> Applier {
+        let (applied, hash, compacted) = (state.applied(), state.hash(), state.compact_revision());
+        let cleared = state.logical_bytes();
+        let history = History::new(applied, state.producers().keys().copied());
+        let state = Arc::new(RwLock::new(state));
+        store.attach(state.clone());
+        let apply_status = ApplyStatus {
+            applied,
+            hash,
+            flushed: Position::NONE.next(),
+            since: Instant::now(),
+            stopped_by_level: None,
+            dispute: None,
+            disagrees: None,
+            doubtful: false,
+            compared: 0,
+            disagreed: 0,
+            terms: 0,
+            last_term: 0,
+        };
+        Applier {
+            view: View::new(state.clone(), store.clone()),
+            state,
+            store,
+            journal,
+            drive,
+            apply_status: Arc::new(Mutex::new(apply_status)),
+            metrics: Arc::default(),
+            work: Work::default(),
+            snapshots: Snapshots::default(),
+            votes: Arc::default(),
+            hashing: None,
+            registered: BTreeMap::new(),
+            subscribers: None,
+            own: None,
+            agreement: Agreement::new(applied, hash),
+            alarms: Alarms::default(),
+            history,
+            replays: Replays::default(),
+            hashes: None,
+            slowest: (Duration::ZERO, Position::NONE),
+            last_flush: Instant::now(),
+            flushing: Arc::default(),
+            forget_after: FORGET_AFTER,
+            served_position: None,
+            compactions: VecDeque::from_iter((compacted > 0).then(|| (Instant::now(), compacted))),
+            forgetting: None,
+            forget_next: Instant::now(),
+            forgotten: None,
+            sweep: None,
+            full_sweep_floor: 0,
+            cleared,
+            store_space: None,
+        }
+    }
+
+    /// Sets the services that apply notifies from now on.
+    pub fn notify(&mut self, subscribers: Subscribers) {
+        {
+            let (now, state) = (Instant::now(), self.state.read());
+            let mut clock = subscribers.leases.lock();
+            state.leases().iter().for_each(|(id, lease)| clock.on_renewal(*id, lease.ttl, lease.renewed_at, now));
+            state.producers().iter().for_each(|(id, producer)| clock.expect_producer(*id, producer.last_entry));
+        }
+        self.subscribers = Some(subscribers);
+    }
+
+    /// Applies entries until `target` is reached, or until an entry is above this program's feature level.
+    pub async fn catch_up(&mut self, journal: &dyn Journal, target: Position) -> Result<(), Fatal> {
+        while self.view.applied() < target && self.apply_status.lock().stopped_by_level.is_none() {
+            self.follow(journal, Some(target)).await?;
+        }
+        // A long replay calls `clear` from time to time, which leaves the store's swept revision above 0. In that case,
+        // call `clear` once more, so that the adapter begins to serve with little compacted data in its store.
+        if self.store.swept() > 0 {
+            self.clear().await?;
+        }
+        Ok(())
+    }
+
+    /// Applies entries as they arrive, until `stop` is cancelled.
+    pub async fn run(mut self, journal: Arc<dyn Journal>, stop: CancellationToken) -> Result<(), Fatal> {
+        let follow = async {
+            loop {
+                self.follow(&*journal, None).await?;
+                if self.apply_status.lock().stopped_by_level.is_some() {
+                    return self.wait_for_upgrade().await;
+                }
+            }
+        };
+        let followed = stop.run_until_cancelled(follow).await;
+        self.store.flush()?;
+        followed.unwrap_or(Ok(()))
+    }
+
+    /// Keeps the adapter running while apply is stopped at an entry that only a newer program can apply. Until the
+    /// upgrade, the existing state stays readable and the store is maintained.
+    async fn wait_for_upgrade(&mut self) -> Result<(), Fatal> {
+        let mut ticks = tokio::time::interval(FORGET_EVERY);
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            self.maintain()?;
+        }
+    }
+
+    /// Reads one tail stream to its end.
+    async fn follow(&mut self, journal: &dyn Journal, target: Option<Position>) -> Result<(), Fatal> {
+        let applied = self.view.applied();
+        let mut tail = match journal.tail(applied).await {
+            Ok(tail) => tail,
+            Err(error) => {
+                tracing::warn!(trouble = %Trouble::NO_JOURNAL, "cannot open the tail stream: {error}");
+                // Run the maintenance, because it opens requested snapshots. So clients can save a snapshot even while
+                // the journal is unreachable.
+                self.maintain()?;
+                sleep(RETRY).await;
+                return Ok(());
+            }
+        };
+        let opened = Instant::now();
+        let mut ticks = tokio::time::interval(FORGET_EVERY);
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            let run = tokio::select! {
+                biased;
+                run = tail.next() => run,
+                _ = ticks.tick() => {
+                    self.maintain()?;
+                    if self.is_starved(opened) {
+                        tracing::warn!("the tail stream is stalled although the journal has entries: reopening it");
+                        return Ok(());
+                    }
+                    continue;
+                }
+            };
+            let mut ended = false;
+            let mut runs = Vec::new();
+            match run {
+                Some(Ok(run)) => runs.push(run),
+                Some(Err(TailError::Gap { start })) => {
+                    return Err(Fatal::Gap { start, applied: self.view.applied() });
+                }
+                Some(Err(error)) => {
+                    tracing::warn!(trouble = %Trouble::NO_JOURNAL, "the tail stream broke: {error}");
+                    ended = true;
+                }
+                None => ended = true,
+            }
+            // Group commit: runs that are ready are written together.
+            while !ended && runs.len() < RUNS_MAX {
+                match tail.next().now_or_never() {
+                    Some(Some(Ok(run))) => runs.push(run),
+                    Some(Some(Err(error))) => {
+                        tracing::warn!("the tail stream broke: {error}");
+                        ended = true;
+                    }
+                    Some(None) => ended = true,
+                    None => break,
+                }
+            }
+            let applied = self.apply(runs);
+            self.work.rest();
+            applied?;
+            self.maintain()?;
+            if self.needs_clearing() {
+                self.clear().await?;
+            }
+            if ended {
+                sleep(RETRY).await;
+                return Ok(());
+            }
+            let stopped = self.apply_status.lock().stopped_by_level.is_some();
+            if stopped || target.is_some_and(|target| self.view.applied() >= target) {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Whether the journal is known to have more entries, although the tail stream that was opened at `opened` has
+    /// delivered none for a while.
+    fn is_starved(&self, opened: Instant) -> bool {
+        let Some(subscribers) = &self.subscribers else { return false };
+        let quiet = self.apply_status.lock().since.elapsed().min(opened.elapsed());
+        // The next run may be large and the network slow, so the timeout must grow from one stream to the next.
+        // `behind` is the time since the adapter fell behind, spent on this stream and on earlier ones. Once `quiet` is
+        // half of `behind`, this stream has had as much time as all earlier ones together.
+        subscribers
+            .reads
+            .behind_for()
+            .is_some_and(|behind| behind > STARVED_AFTER && quiet > STARVED_AFTER.max(behind / 2))
+    }
+
+    /// Applies the runs and publishes them, in as many batches as needed.
+    fn apply(&mut self, runs: Vec<Run>) -> Result<(), Fatal> {
+        let mut pending = PendingBatch::begin(self.view.applied());
+        for run in runs {
+            pending.term = pending.term.max(run.term);
+            for entry in run.entries {
+                self.work.enter(entry.position);
+                let (mut marker, replay_began) = (None, self.subscribers.is_none().then(Instant::now));
+                match self.apply_entry(&entry, &mut pending.batch) {
+                    Ok(Some((body, applied))) => {
+                        marker = markers::marker(&body, &applied);
+                        pending.all.push((body, applied));
+                    }
+                    Ok(None) => {}
+                    Err(Stop::Level(level)) => {
+                        tracing::error!(
+                            trouble = %Trouble::UPGRADE_NEEDED,
+                            position = %entry.position,
+                            level,
+                            "an entry needs a higher feature level: upgrade this adapter"
+                        );
+                        self.apply_status.lock().stopped_by_level = Some(level);
+                        return self.write_and_publish(pending);
+                    }
+                    Err(Stop::Fatal(fatal)) => return Err(fatal),
+                }
+                if let Some(began) = replay_began {
+                    self.slowest = self.slowest.max((began.elapsed(), entry.position));
+                }
+                pending.origin = Some((entry.position, entry.crc));
+                pending.applied = entry.position.next();
+                if marker.is_some() {
+                    self.compare_with_checkpoint(entry.position);
+                }
+                if marker.is_some() || pending.batch.bytes() > BATCH_BYTES_MAX {
+                    let next = PendingBatch::begin(pending.applied);
+                    self.write_and_publish(std::mem::replace(&mut pending, next))?;
+                }
+                if let Some(checkpoint) = marker {
+                    self.pass_marker(checkpoint, entry.position)?;
+                }
+            }
+            pending.applied = run.to;
+        }
+        self.write_and_publish(pending)
+    }
+
+    /// Writes what was applied, then publishes it and notifies the services.
+    fn write_and_publish(&mut self, pending: PendingBatch) -> Result<(), Fatal> {
+        let PendingBatch { began, batch, all, origin, applied, term } = pending;
+        if self.subscribers.is_none() {
+            self.compare_with_history(&all);
+        }
+        let mut rows = Vec::new();
+        let (published, hash) = {
+            let mut state = self.state.write();
+            state.advance(applied);
+            state.set_published(self.view.revision());
+            let (published, hash) = (Published::of(&state), state.hash());
+            if let Some((entry, checksum)) = origin {
+                let origin = Origin { journal: self.journal, entry, checksum, dispute: self.history.dispute() };
+                let sealed = batch.seal(&state, origin);
+                drop(state);
+                let began = Instant::now();
+                for part in sealed.parts() {
+                    self.store.write_part(part)?;
+                    self.work.advance(part.rows.len());
+                }
+                self.metrics.commit.observe(began.elapsed());
+                rows = sealed.into_rows();
+            }
+            (published, hash)
+        };
+        let revision = published.revision;
+        if published.compact_revision > self.view.compact_revision() {
+            self.compactions.push_back((Instant::now(), published.compact_revision));
+        }
+        if let Some(last) = &mut self.served_position {
+            last.advance(applied).map_err(|error| StoreError::ServedPosition(error.to_string()))?;
+        }
+        self.view.publish(published);
+        if !all.is_empty() {
+            self.metrics.applied(began.elapsed());
+        }
+        let has_new_leader = {
+            let mut apply_status = self.apply_status.lock();
+            if applied > apply_status.applied {
+                apply_status.since = Instant::now();
+            }
+            (apply_status.applied, apply_status.hash) = (applied, hash);
+            let newer = term > apply_status.last_term;
+            if newer {
+                apply_status.terms += u64::from(apply_status.last_term > 0);
+                apply_status.last_term = term;
+            }
+            newer
+        };
+        self.compare_with_others(&all, applied, hash)?;
+        let Some(subscribers) = &self.subscribers else { return Ok(()) };
+        self.alarms.log_changes(&self.state.read());
+        if has_new_leader {
+            subscribers.proposer.on_new_leader();
+            subscribers.leases.lock().on_interruption(Instant::now());
+        }
+        if !rows.is_empty() {
+            subscribers.hub.publish(rows, revision)?;
+        }
+        let mut own_entries = Vec::new();
+        for (body, applied) in all {
+            self.update_lease_clock(&applied);
+            self.collect_own_entries(body, applied, &mut own_entries)?;
+        }
+        let Some(subscribers) = &self.subscribers else { return Ok(()) };
+        subscribers.reads.on_applied(applied);
+        if !own_entries.is_empty() {
+            subscribers.proposer.on_applied(own_entries);
+        }
+        if self.apply_status.lock().stopped_by_level.is_some() {
+            subscribers.proposer.refuse();
+        }
+        Ok(())
+    }
+
+    fn apply_entry(&self, entry: &TailEntry, batch: &mut Batch) -> Result<Option<(EntryBody, Applied)>, Stop> {
+        let body = match command::decode(entry.payload.clone()) {
+            Ok(body) => body,
+            Err(DecodeError::AboveLevel { level }) => return Err(Stop::Level(level)),
+            // Empty entries are expected after a restore, which puts one at each position where the old journal had one
+            // of Raft's own records. So they get no warning.
+            Err(DecodeError::Malformed(_)) if entry.payload.is_empty() => {
+                tracing::debug!(position = %entry.position, "skipping an empty entry");
+                return Ok(None);
+            }
+            Err(DecodeError::Malformed(why)) => {
+                tracing::warn!(position = %entry.position, "skipping an entry that no adapter wrote: {why}");
+                return Ok(None);
+            }
+        };
+        let mut applied = self.in_steps(entry.position, &body, batch).map_err(|lost| Stop::Fatal(lost.into()))?;
+        self.metrics.entry(&applied);
+        batch.add(std::mem::take(&mut applied.changes), &applied.dirty);
+        Ok(Some((body, applied)))
+    }
+
+    /// Applies an entry in steps. The state is unlocked between them, so that readers wait for one step at most,
+    /// however long the entry takes.
+    fn in_steps(&self, position: Position, body: &EntryBody, batch: &Batch) -> Result<Applied, ValueLost> {
+        let staged = Staged { store: &self.store, batch };
+        let mut entry = Application::begin(position, body);
+        loop {
+            let mut state = self.state.write();
+            match entry.advance(&mut state, &staged, STEP_KEYS)? {
+                Step::Finish => break,
+                Step::Advance => {
+                    // Unlock fairly, because otherwise this thread would lock the state again before the waiting
+                    // threads wake up.
+                    RwLockWriteGuard::unlock_fair(state);
+                    self.work.advance(STEP_KEYS);
+                }
+                Step::Decide => {
+                    drop(state);
+                    entry.decide(&self.state.read(), &staged)?;
+                }
+            }
+        }
+        Ok(entry.finish())
+    }
+
+    fn update_lease_clock(&self, applied: &Applied) {
+        let Some(subscribers) = &self.subscribers else { return };
+        if applied.dirty.is_empty() {
+            return;
+        }
+        let now = Instant::now();
+        let state = self.state.read();
+        let mut clock = subscribers.leases.lock();
+        for key in &applied.dirty {
+            match key {
+                MetaKey::Lease(id) => match state.lease(*id) {
+                    Some(lease) => clock.on_renewal(*id, lease.ttl, lease.renewed_at, now),
+                    None => clock.remove_lease(*id),
+                },
+                MetaKey::Producer(id) => match state.producer(*id) {
+                    Some(producer) => clock.on_entry(*id, producer.last_entry, now),
+                    None => clock.remove_producer(*id),
+                },
+                MetaKey::Scalars | MetaKey::Member(_) | MetaKey::Past | MetaKey::Auth | MetaKey::Token(_) => {}
+            }
+        }
+    }
+
+    /// Collects the effects of an entry on this adapter's own proposals.
+    fn collect_own_entries(
+        &mut self,
+        body: EntryBody,
+        applied: Applied,
+        own_entries: &mut Vec<AppliedEntry>,
+    ) -> Result<(), Fatal> {
+        let Some(subscribers) = &self.subscribers else { return Ok(()) };
+        // If this entry ended this adapter's producer, tell the proposer. Telling it any sooner would be wrong, because
+        // the proposer must first answer the producer's earlier entries. So check `applied.ended` instead of the state:
+        // the state already reflects the whole batch, and shows the producer as gone at those earlier entries, too.
+        let ended = self.own.filter(|own| applied.ended.contains(own));
+        if let [Command::Hello(hello)] = &body.commands[..]
+            && body.producer == Position::NONE
+            && hello.node.as_ref().map(|node| node.id) == subscribers.node
+            && (subscribers.node.is_some() || hello.name == subscribers.name)
+        {
+            match applied.replies.first().map(|reply| &reply.result) {
+                Some(Ok(Answer::Hello { member })) => {
+                    if subscribers.proposer.has_sent_hello(hello.nonce) {
+                        self.own = Some(applied.position);
+                        // If the `Hello` got a different member ID than this process had before, then its member was
+                        // removed while the process had no contact, and a new member was added in its place, perhaps as
+                        // a learner. Stop in that case, because a process must never become another member.
+                        if !(subscribers.member)(*member) {
+                            return Err(Fatal::Removed);
+                        }
+                    }
+                    own_entries.push(AppliedEntry::Started { nonce: hello.nonce, position: applied.position });
+                }
+                Some(Err(refusal @ (Refusal::HelloRemoved | Refusal::HelloLostData(_) | Refusal::HelloNotAdded)))
+                    if subscribers.proposer.has_sent_hello(hello.nonce) =>
+                {
+                    return Err(Fatal::of_hello(refusal.clone()));
+                }
+                _ => {
+                    let state = self.state.read();
+                    let current = state.member_of(&hello.name, subscribers.node).and_then(|member| member.producer);
+                    own_entries
+                        .push(AppliedEntry::Refused { nonce: hello.nonce, current: current.unwrap_or(Position::NONE) });
+                }
+            }
+        } else if Some(body.producer) == self.own {
+            let (producer, seq, position) = (body.producer, applied.seq, applied.position);
+            match applied.outcome {
+                Outcome::Taken => own_entries.push(AppliedEntry::Applied { producer, seq, replies: applied.replies }),
+                Outcome::Skipped(Skipped::NotLive) => {}
+                Outcome::Skipped(_) => own_entries.push(AppliedEntry::Skipped { producer, seq, position }),
+            }
+        }
+        own_entries.extend(ended.map(|producer| AppliedEntry::Gone { producer }));
+        Ok(())
+    }
+}
+
+impl Drop for Applier {
+    fn drop(&mut self) {
+        self.snapshots.end();
+    }
+}
+
+/// Entries that were applied and are not published yet.
+struct PendingBatch {
+    began: Instant,
+    batch: Batch,
+    all: Vec<(EntryBody, Applied)>,
+    /// The position of the batch's last entry, and the checksum of that entry's payload.
+    origin: Option<(Position, u32)>,
+    /// The next position to apply.
+    applied: Position,
+    term: u64,
+}
+
+impl PendingBatch {
+    fn begin(applied: Position) -> PendingBatch {
+        PendingBatch { began: Instant::now(), batch: Batch::default(), all: Vec::new(), origin: None, applied, term: 0 }
+    }
+}
+
+/// Why an entry was not applied.
+enum Stop {
+    Level(u32),
+    Fatal(Fatal),
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,322 @@
+//! Chooses the state that an adapter starts from. It takes the first of these sources that is usable:
+//!
+//! 1. the local store, if it belongs to this journal and the journal still has the entries that come next;
+//! 2. else the newest checkpoint that can be loaded;
+//! 3. else an empty store, if the journal still has its first entry.
+//!
+//! A store of this journal that is behind or damaged is deleted only when it can be replaced: a checkpoint was read
+//! completely, or the journal still has its first entry. A store that is ahead of the journal, differs from it or
+//! belongs to another journal is never deleted, because it may be the last copy of acknowledged writes. The start then
+//! fails with [`CannotContinue`]. If the journal replaces the store's journal, the store is set aside (`follow.rs`).
+//!
+//! The list of checkpoints comes from any node and may be old. Also, while a checkpoint is being loaded, newer
+//! checkpoints may be registered. The older checkpoint may then be deleted, and the entries after it trimmed. So if a
+//! checkpoint or the entries after it are gone, the list is fetched again, a limited number of times.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use etcd_state::mvcc::State;
+use futures::StreamExt;
+use journal_client::{Description, Error, Journal, Registered, Tail, TailError};
+use proto::{JournalId, Position, Trouble};
+use tokio::time::sleep;
+
+use super::find::{RESTORE, is_unused, is_whole};
+use super::follow::SetAside;
+use super::load::{self, CheckpointError, Mismatch};
+use super::{CannotContinue, RELEASE_RETRY, RELEASE_TRIES, cluster_id, journal_key};
+use crate::boot::progress::{Loading, Progress, Step};
+use crate::env::{DataDirectory, Drive};
+use crate::process::store_space::StoreSpace;
+use crate::record::Record;
+use crate::store::{Origin, Store, StoreError};
+
+/// Maximum attempts to find a source in the journal before the start fails, and the pause between attempts.
+const TRIES_MAX: u32 = 10;
+const RETRY: Duration = Duration::from_millis(500);
+
+/// The condition of the local store at a start.
+enum Local {
+    Usable(Store, Box<State>),
+    Unusable,
+    Empty,
+}
+
+/// Finds the position from which an adapter without a store would begin. This is the position of the newest checkpoint.
+/// If there is no checkpoint but the journal still has its first entry, it is `Position::NONE`. Returns `None` if there
+/// is neither, because such an adapter could not begin at all.
+pub async fn newest(journal: &dyn Journal) -> Result<Option<Position>, Error> {
+    let newest = registered(journal.describe().await?).map(|(_, checkpoint)| checkpoint.position).max();
+    let is_whole = is_whole(journal.check_tail().await?.start);
+    Ok(newest.or(is_whole.then_some(Position::NONE)))
+}
+
+fn registered(description: Description) -> impl Iterator<Item = (JournalId, Registered)> {
+    description.checkpoints.into_iter().filter_map(|checkpoint| Some((checkpoint.id, checkpoint.registered?)))
+}
+
+/// What an adapter needs at a start to find and load its state.
+pub struct Sources<'a> {
+    pub journal: &'a Arc<dyn Journal>,
+    pub description: &'a Description,
+    pub data_directory: Arc<dyn DataDirectory>,
+    pub drive: Drive,
+    pub progress: &'a Progress,
+    /// The position up to which clients of this adapter have seen this journal, as far as that is known.
+    pub served: Position,
+    pub store_space: Option<&'a StoreSpace>,
+}
+
+impl Sources<'_> {
+    /// Opens or fills a store. Returns it with the state that it holds.
+    pub async fn begin(&self) -> anyhow::Result<(Store, State)> {
+        let record = self.data_directory.record().context("cannot read the record in the data directory")?;
+        let (has_old, mut set_aside) = match record {
+            Some(earlier) if !earlier.is_of(self.description) => (false, self.follow(earlier).await?),
+            record => match self.reopen(record).await? {
+                Local::Usable(store, state) => return Ok((store, *state)),
+                Local::Unusable => (true, None),
+                Local::Empty => (false, None),
+            },
+        };
+        let filled = self.fill(has_old, &mut set_aside).await?;
+        if let Some(old) = &set_aside {
+            let is_short = self.store_space.is_some_and(|space| space.falls_short(1).unwrap_or(false));
+            self.delete_if_spare(old, is_short).await?;
+        }
+        Ok(filled)
+    }
+
+    /// Fills a new store. `has_old` says that there is an unusable store, which the new one replaces.
+    async fn fill(&self, mut has_old: bool, set_aside: &mut Option<SetAside>) -> anyhow::Result<(Store, State)> {
+        let place = self.data_directory.place();
+        let mut unusable = Vec::new();
+        for _ in 0..TRIES_MAX {
+            self.progress.enter(Step::Finding);
+            let description = ask("checkpoints", || self.journal.describe()).await;
+            let usable = registered(description).filter(|(id, _)| !unusable.contains(id));
+            let Some((id, checkpoint)) = usable.max_by_key(|(_, checkpoint)| checkpoint.position) else {
+                if is_whole(tail_of(&**self.journal).await.start) {
+                    return self.begin_at_the_first_entry().await;
+                }
+                sleep(RETRY).await;
+                continue;
+            };
+            let new = self.open(|data_directory| data_directory.open_new()).await;
+            let new = new.with_context(|| format!("cannot create a new store next to the one in {place}"))?;
+            let position = checkpoint.position;
+            match self.load(id, checkpoint, new).await {
+                Ok(state) => {
+                    let store = self.open(|data_directory| {
+                        data_directory.replace()?;
+                        data_directory.open()
+                    });
+                    let store = store.await.with_context(|| format!("cannot replace the store in {place}"))?;
+                    return Ok((store, state));
+                }
+                Err(why @ (CheckpointError::Deleted | CheckpointError::Mismatch(Mismatch::Behind { .. }))) => {
+                    tracing::warn!("the checkpoint at {position} is too old, asking for a newer one: {why}");
+                    sleep(RETRY).await;
+                }
+                // Writing the new store failed, perhaps because the old store takes the space. Deleting the old store
+                // is safe, because this error is returned only after the whole checkpoint was read and verified.
+                Err(CheckpointError::Store(error)) if has_old => {
+                    tracing::warn!("deleting the old store in {place} to make room for the new one: {error}");
+                    self.data_directory.discard().with_context(|| format!("cannot delete the store in {place}"))?;
+                    has_old = false;
+                }
+                Err(CheckpointError::Store(error)) => {
+                    if let Some(old) = set_aside.take()
+                        && self.delete_if_spare(&old, true).await?
+                    {
+                        continue;
+                    }
+                    let kept = self.data_directory.kept().join(", ");
+                    let advice = if kept.is_empty() { kept } else { format!(" (to make room, move {kept} elsewhere)") };
+                    return Err(error).with_context(|| format!("cannot fill the store in {place}{advice}"));
+                }
+                Err(why) => {
+                    tracing::error!("the checkpoint at {position} cannot be used: {why}");
+                    unusable.push(id);
+                }
+            }
+        }
+        let start = tail_of(&**self.journal).await.start;
+        let checkpoint = if unusable.is_empty() { "no checkpoint" } else { "no checkpoint that can be used" };
+        let why = format!(
+            "the journal begins at {start} and has {checkpoint}: nothing could fill the store in {place}, and nothing \
+             was deleted"
+        );
+        ensure!(!has_old, CannotContinue(format!("{why}; wait for another adapter's checkpoint, or {RESTORE}")));
+        bail!(why)
+    }
+
+    /// Opens the local store, and checks that the adapter can follow the journal from the store's state.
+    async fn reopen(&self, record: Option<Record>) -> anyhow::Result<Local> {
+        let place = self.data_directory.place();
+        let reading = self.open(|data_directory| {
+            let store = data_directory.open()?;
+            if let Some(found) = store.load()? {
+                return Ok(Some((found, store)));
+            }
+            // The store has no records, so it counts as empty. It may still hold rows from an interrupted load of a
+            // checkpoint. Delete it, because the next load may need that space.
+            drop(store);
+            data_directory.discard()?;
+            Ok(None)
+        });
+        let was_ahead = record.as_ref().is_some_and(|record| record.is_ahead);
+        let refuse = |why: &dyn std::fmt::Display| -> anyhow::Result<Local> {
+            Err(CannotContinue(format!("the store in {place} cannot be used, because {why}: {RESTORE}")).into())
+        };
+        let why = match self.progress.follow(Step::Reading(place.clone()), reading).await {
+            Ok(None) => return Ok(Local::Empty),
+            Ok(Some(((origin, state), store))) => match self.check(origin, &state).await {
+                Ok(()) => {
+                    let (applied, revision) = (state.applied(), state.revision());
+                    tracing::info!(%applied, revision, "the store is reopened");
+                    return Ok(Local::Usable(store, Box::new(state)));
+                }
+                Err(why @ Mismatch::Behind { .. }) if !was_ahead => why.to_string(),
+                Err(Mismatch::Behind { .. }) => return refuse(&"it holds entries that the journal has lost"),
+                Err(why) => {
+                    if let Some(record) = record {
+                        let record = Record { is_ahead: true, ..record };
+                        self.data_directory.keep_record(&record).context("cannot write the record")?;
+                    }
+                    return refuse(&why);
+                }
+            },
+            Err(error) if error.is_damage() => {
+                // The store's position is unknown. The journal holds as much if it has all that clients have seen here.
+                self.progress.enter(Step::Finding);
+                let is_empty = record.is_none() && ask("tail", || is_unused(&**self.journal)).await;
+                if was_ahead || is_empty || self.served > tail_of(&**self.journal).await.tail {
+                    return refuse(&format_args!("it may hold more than the journal, and {error}"));
+                }
+                error.to_string()
+            }
+            Err(error) => return Err(error).with_context(|| format!("cannot open the store in {place}")),
+        };
+        tracing::warn!("the store in {place} cannot be used, and will be rebuilt: {why}");
+        Ok(Local::Unusable)
+    }
+
+    async fn begin_at_the_first_entry(&self) -> anyhow::Result<(Store, State)> {
+        tracing::info!("beginning with the first entry of the journal");
+        let store = self.open(|data_directory| {
+            data_directory.discard()?;
+            data_directory.open()
+        });
+        let store =
+            store.await.with_context(|| format!("cannot replace the store in {}", self.data_directory.place()))?;
+        Ok((store, State::new(cluster_id(self.description))))
+    }
+
+    /// Fills a new store from a checkpoint, and closes the store.
+    async fn load(&self, id: JournalId, checkpoint: Registered, new: Store) -> Result<State, CheckpointError> {
+        let Registered { position, bytes, .. } = checkpoint;
+        tracing::info!(%position, bytes, "loading a checkpoint");
+        let (journal, pieces) = (journal_key(self.description), self.journal.checkpoint(id));
+        let loading = Arc::new(Loading::new(position, bytes));
+        let loaded = load::load(pieces, checkpoint, new, journal, self.drive, &loading);
+        let (origin, state) = self.progress.follow(Step::Loading(loading.clone()), loaded).await?;
+        self.check(origin, &state).await?;
+        tracing::info!(rows = loading.rows(), took = ?loading.took(), "the checkpoint is loaded");
+        Ok(state)
+    }
+
+    /// Checks that a state belongs to this journal, and that the journal has the entries that come next.
+    async fn check(&self, origin: Origin, state: &State) -> Result<(), Mismatch> {
+        self.progress.enter(Step::Finding);
+        if origin.journal != journal_key(self.description) || state.cluster() != cluster_id(self.description) {
+            return Err(Mismatch::Foreign);
+        }
+        let applied = state.applied();
+        let Tail { start, tail, .. } = tail_of(&**self.journal).await;
+        if applied < start {
+            return Err(Mismatch::Behind { applied, start });
+        }
+        if applied > tail {
+            return Err(Mismatch::Ahead { applied, tail });
+        }
+        if origin.entry < start {
+            return Ok(());
+        }
+        // The store's last applied entry must match the journal's entry at that position. Retry if the journal does not
+        // answer, because that proves nothing about the store.
+        loop {
+            let run = match self.journal.tail(origin.entry).await {
+                Ok(mut tail) => tail.next().await,
+                Err(error) => Some(Err(TailError::Failed(error))),
+            };
+            match run {
+                Some(Ok(run)) if run.to > origin.entry => {
+                    let there = run.entries.first();
+                    let same = there.is_some_and(|it| it.position == origin.entry && it.crc == origin.checksum);
+                    return if same { Ok(()) } else { Err(Mismatch::Differs(origin.entry)) };
+                }
+                // The entry was trimmed since the check above, so it cannot be compared. The state is still usable if
+                // the journal has the entries that come next.
+                Some(Err(TailError::Gap { start })) => {
+                    return if applied < start { Err(Mismatch::Behind { applied, start }) } else { Ok(()) };
+                }
+                Some(Err(error)) => {
+                    tracing::warn!("the store's last entry cannot be compared yet: {error}");
+                    sleep(RETRY).await;
+                }
+                Some(Ok(_)) | None => sleep(RETRY).await,
+            }
+        }
+    }
+
+    pub(super) async fn open<T: Send + 'static>(
+        &self,
+        with: impl Fn(&dyn DataDirectory) -> Result<T, StoreError> + Copy + Send + 'static,
+    ) -> Result<T, StoreError> {
+        open(&self.data_directory, self.drive, with).await
+    }
+}
+
+/// Opens a store. This may block for long, so it runs on another thread, while this thread keeps answering probes
+/// and systemd. Retries after an I/O error, because the store may still be locked by its previous user, which is
+/// about to release it. That user is a process that is exiting or, if the adapter restarted within this process, a
+/// background task from before the restart.
+pub(super) async fn open<T: Send + 'static>(
+    data_directory: &Arc<dyn DataDirectory>,
+    drive: Drive,
+    open: impl Fn(&dyn DataDirectory) -> Result<T, StoreError> + Copy + Send + 'static,
+) -> Result<T, StoreError> {
+    let mut tries = 0;
+    loop {
+        let data_directory = data_directory.clone();
+        let opened = drive.run(move || open(&*data_directory)).await;
+        match opened.unwrap_or_else(|| Err(StoreError::Engine("opening was interrupted".into()))) {
+            Err(StoreError::Open(_)) if tries < RELEASE_TRIES => {
+                tries += 1;
+                sleep(RELEASE_RETRY).await;
+            }
+            opened => return opened,
+        }
+    }
+}
+
+/// Waits until the journal answers, and returns its tail.
+pub async fn tail_of(journal: &dyn Journal) -> Tail {
+    ask("tail", || journal.check_tail()).await
+}
+
+/// Asks the journal until it answers.
+async fn ask<T, F: Future<Output = Result<T, Error>>>(what: &str, ask: impl Fn() -> F) -> T {
+    loop {
+        match ask().await {
+            Ok(answer) => return answer,
+            Err(error) => {
+                tracing::warn!(trouble = %Trouble::NO_JOURNAL, "waiting for the journal's {what}: {error}");
+                sleep(RETRY).await;
+            }
+        }
+    }
+}

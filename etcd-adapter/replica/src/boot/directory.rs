@@ -1,0 +1,190 @@
+//! The store's place in the data directory. The data directory should be on tmpfs.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, ensure};
+use etcd_state::mvcc::State;
+use journal_client::JournalIdentity;
+
+use crate::env::DataDirectory;
+use crate::failover::served;
+use crate::name::Identity;
+use crate::process::store_space::BALLAST;
+use crate::record::Record;
+use crate::store::{RocksOptions, Store, StoreError};
+
+const IDENTITY: &str = "identity";
+const RECORD: &str = "record.json";
+/// A record that is being written.
+const NEW_RECORD: &str = "record.json.new";
+/// The name of a store that was set aside begins with this.
+const KEPT: &str = "kept-";
+
+/// The store below the data directory.
+pub struct Directory {
+    data: PathBuf,
+    store: PathBuf,
+    /// A store that is being filled.
+    new: PathBuf,
+}
+
+impl Directory {
+    pub fn below(data: &Path) -> Directory {
+        Directory { data: data.to_owned(), store: data.join("store"), new: data.join("store.new") }
+    }
+}
+
+impl DataDirectory for Directory {
+    fn open(&self) -> Result<Store, StoreError> {
+        // If only the new store exists, an earlier process may have ended in the middle of `replace`, so finish the
+        // replacement. That process may also have ended while it was still filling the new store. Renaming such a store
+        // is harmless: a load writes the records last, and a store without records counts as empty.
+        if !exists(&self.store) && exists(&self.new) {
+            self.replace()?;
+        }
+        // A new store that still exists at this point may be incomplete.
+        remove(&self.new)?;
+        open(&self.store)
+    }
+
+    fn open_new(&self) -> Result<Store, StoreError> {
+        remove(&self.new)?;
+        open(&self.new)
+    }
+
+    fn replace(&self) -> io::Result<()> {
+        remove(&self.store)?;
+        std::fs::rename(&self.new, &self.store)
+    }
+
+    fn discard(&self) -> io::Result<()> {
+        remove(&self.new)?;
+        remove(&self.store)
+    }
+
+    fn identity(&self, drawn: Identity) -> io::Result<Identity> {
+        let file = self.data.join(IDENTITY);
+        let saved = std::fs::read(&file).ok().and_then(|bytes| bytes.try_into().ok());
+        match saved {
+            Some(saved) => Ok(Identity(u32::from_le_bytes(saved))),
+            None => std::fs::write(file, drawn.0.to_le_bytes()).map(|()| drawn),
+        }
+    }
+
+    fn record(&self) -> io::Result<Option<Record>> {
+        let file = self.data.join(RECORD);
+        match std::fs::read(&file).and_then(|bytes| Record::decode(&bytes)) {
+            Ok(record) => Ok(Some(record)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(io::Error::new(error.kind(), format!("{}: {error}", file.display()))),
+        }
+    }
+
+    fn keep_record(&self, record: &Record) -> io::Result<()> {
+        // Synced, because the data directory may be on a disk, where a power failure could leave an empty file.
+        let new = self.data.join(NEW_RECORD);
+        let mut file = File::create(&new)?;
+        file.write_all(&record.encode()?)?;
+        file.sync_all()?;
+        std::fs::rename(new, self.data.join(RECORD))?;
+        File::open(&self.data)?.sync_all()
+    }
+
+    fn has_etcd_files(&self) -> bool {
+        self.data.join("member").exists()
+    }
+
+    fn set_aside(&self, record: &Record) -> io::Result<String> {
+        let name = format!("{KEPT}{:016x}", record.identity.key);
+        let mut kept = Directory::below(&self.data.join(&name));
+        // An earlier store of the same journal is kept too, because it may hold more than this one.
+        let mut number = 1;
+        while kept.store.exists() {
+            number += 1;
+            kept = Directory::below(&self.data.join(format!("{name}.{number}")));
+        }
+        std::fs::create_dir_all(&kept.data)?;
+        kept.keep_record(record)?;
+        std::fs::rename(&self.store, &kept.store)?;
+        Ok(kept.data.display().to_string())
+    }
+
+    fn kept(&self) -> Vec<String> {
+        let files = std::fs::read_dir(&self.data).into_iter().flatten().flatten();
+        let kept = files.filter(|file| file.file_name().to_string_lossy().starts_with(KEPT));
+        kept.map(|file| file.path().display().to_string()).collect()
+    }
+
+    fn delete_kept(&self, place: &str) -> io::Result<()> {
+        Directory::below(Path::new(place)).discard()?;
+        std::fs::remove_dir_all(place)
+    }
+
+    fn clear(&self) -> io::Result<()> {
+        // The record goes last, so that no store is left without it.
+        self.discard()?;
+        let files = [IDENTITY, served::FILE, BALLAST, NEW_RECORD, RECORD];
+        files.iter().try_for_each(|file| done(std::fs::remove_file(self.data.join(file))))
+    }
+
+    fn place(&self) -> String {
+        self.store.display().to_string()
+    }
+}
+
+/// Whether this is the data directory of an adapter, or a store that an adapter has set aside.
+pub fn is_data_directory(dir: &Path) -> bool {
+    dir.join(RECORD).exists()
+}
+
+/// Opens the store of a stopped adapter, or one that was set aside, and changes nothing there. No adapter can open the
+/// store until the returned one is dropped.
+pub fn read_stopped(data_dir: &Path) -> anyhow::Result<(JournalIdentity, Store, State)> {
+    let (directory, shown) = (Directory::below(data_dir), data_dir.display());
+    let record = directory.record()?.with_context(|| format!("{shown} is not the data directory of an adapter"))?;
+    // The process may have ended in the middle of `replace`.
+    let dir = [&directory.store, &directory.new].into_iter().find(|dir| exists(dir));
+    let dir = dir.with_context(|| format!("{shown} holds no store"))?;
+    let store = Store::rocks_read_only(dir).with_context(|| format!("cannot open the store in {shown}"))?;
+    let loaded = store.load().with_context(|| format!("cannot read the store in {shown}"))?;
+    let (origin, state) = loaded.with_context(|| format!("the store in {shown} is empty"))?;
+    ensure!(origin.journal == record.identity.key, "the store in {shown} is not of the journal that {RECORD} names");
+    Ok((record.identity, store, state))
+}
+
+fn open(dir: &Path) -> Result<Store, StoreError> {
+    std::fs::create_dir_all(dir)?;
+    Store::rocks(dir, &RocksOptions::default())
+}
+
+/// Without this file, RocksDB finds no store in a directory.
+const CURRENT: &str = "CURRENT";
+
+fn exists(dir: &Path) -> bool {
+    dir.join(CURRENT).exists()
+}
+
+/// Deletes a store, if it is there.
+fn remove(dir: &Path) -> io::Result<()> {
+    // Delete this file first, so that the remaining files do not count as a store if the process ends half-way.
+    done(std::fs::remove_file(dir.join(CURRENT)))?;
+    done(std::fs::remove_dir_all(dir))
+}
+
+/// Counts the deletion of a file that does not exist as a success.
+fn done(removed: io::Result<()>) -> io::Result<()> {
+    removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
+
+/// Logs a warning if the data directory is not on tmpfs.
+pub fn warn_if_not_in_memory(dir: &Path) {
+    if let Some(kind) = journal_service::mounts::file_system_of(dir).filter(|kind| kind != "tmpfs") {
+        tracing::warn!(
+            dir = %dir.display(),
+            file_system = %kind,
+            "the data directory is not on tmpfs: reads are as slow as its disk, and the store needs no durable disk"
+        );
+    }
+}

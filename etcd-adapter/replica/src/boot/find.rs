@@ -1,0 +1,333 @@
+//! Finds the journal that an adapter may run on, and follows that journal's replacement.
+//!
+//! An adapter never creates its journal, because it cannot tell a first start from a start after the loss of all
+//! disks. An adapter with a [`Record`] runs only on the recorded journal or on a later replacement of it. So it never
+//! serves an empty cluster or a copy in the place of its own, and never goes back a generation. An adapter without a
+//! record joins any journal, but begins no empty cluster if it sees a sign that a cluster has existed.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use etcd_state::mvcc::State;
+use futures::StreamExt;
+use journal_client::{
+    Cluster, Description, Error, Journal, JournalIdentity, MemoryJournal, Reason, Settings, TailFrom, TcpConnector,
+};
+use proto::{Position, Trouble};
+use tokio::time::sleep;
+
+use super::data_directory;
+use super::progress::{Progress, Step};
+use crate::Replica;
+use crate::config::{self, Config, Source};
+use crate::env::{Env, OwnCluster};
+use crate::metrics::Metrics;
+use crate::metrics::traffic::CountingConnector;
+use crate::record::Record;
+
+/// Interval between two searches for a replacement while the journal is lost, and between two checks during a start
+/// that the journal still answers.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// Time limit for finding out whether a journal has entries.
+const READ_MAX: Duration = Duration::from_secs(10);
+/// Maximum size in bytes of an entry of an ephemeral journal: the highest `entry-max` of a node.
+const EPHEMERAL_ENTRY_BYTES: usize = 16 << 20;
+
+/// The command that ends most cases of [`CannotContinue`].
+pub(super) const RESTORE: &str = "restore the furthest copy with `etcd-adapter restore --replace --from SOURCE`; this \
+                                  adapter's store is kept, and may be that copy";
+const IMPORT: &str = "move etcd's data into a journal with `etcd-adapter import`";
+
+/// The adapter cannot continue its cluster on this journal. The text says why, and what ends the trouble.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("{0}")]
+pub struct CannotContinue(pub String);
+
+/// The adapter must restart, because a replacement of its journal was published.
+#[derive(Debug, thiserror::Error)]
+#[error("the journal was replaced by generation {generation}")]
+pub struct Replaced {
+    pub generation: u64,
+}
+
+/// What an adapter knows about an earlier cluster.
+#[derive(Debug, Clone)]
+enum Past {
+    Nothing,
+    Recorded(Record),
+    /// The data directory holds the files of an etcd member.
+    Etcd,
+    /// The adapter was started with `--initial-cluster-state=existing`.
+    Existing,
+}
+
+/// Where an adapter looks for its journal.
+#[derive(Clone)]
+pub enum Finder {
+    /// A journal that is open already. It has no replacements.
+    Given(Arc<dyn Journal>),
+    Cluster(Box<(Cluster, config::Journal, Option<OwnCluster>)>),
+}
+
+/// A journal that the adapter may run on.
+pub struct Found {
+    pub journal: Arc<dyn Journal>,
+    pub description: Description,
+    /// The client that `journal` uses, unless the journal was given.
+    pub cluster: Option<Cluster>,
+}
+
+impl Finder {
+    /// Nodes are reached through `env.connector`, or by TCP if there is none. The traffic to them is counted.
+    pub fn new(config: &Config, env: &Env, metrics: Arc<Metrics>) -> anyhow::Result<Finder> {
+        let Source::Cluster(source) = &config.source else {
+            return Ok(Finder::Given(Arc::new(MemoryJournal::with_entry_bytes_max(
+                "ephemeral",
+                EPHEMERAL_ENTRY_BYTES,
+            ))));
+        };
+        let connector = match env.connector.clone() {
+            Some(connector) => connector,
+            None => {
+                let connector = Arc::new(TcpConnector::new(source.tls.clone(), source.allow_plaintext)?);
+                metrics.certificates.add("journal-cert-file", connector.clone());
+                connector
+            }
+        };
+        let connector = Arc::new(CountingConnector { connector, metrics });
+        let settings = Settings { tail_from: TailFrom::Nearest, ..Settings::default() };
+        let cluster = Cluster::new(source.endpoints.clone(), connector, settings)?;
+        Ok(Finder::Cluster(Box::new((cluster, source.clone(), env.own_cluster.clone()))))
+    }
+
+    /// Looks for the journal once. If the adapter cannot run yet, returns the step in which it waits.
+    pub async fn find(&self, config: &Config, env: &Env) -> anyhow::Result<Result<Found, Step>> {
+        let past = Past::read(config, env)?;
+        match self.search(&past).await {
+            Ok(found) => Ok(found.map_err(|why| Step::Refused(why.0))),
+            // An adapter with a record stays up even then, because it can still hand out its store.
+            Err(Error::Refused(refusal))
+                if !refusal.reason.is_transient()
+                    && !matches!(refusal.reason, Reason::NoSuchJournal | Reason::Closed)
+                    && past.own().is_none() =>
+            {
+                bail!("the journal `{}` cannot be opened: {refusal}", self.name())
+            }
+            Err(error) => Ok(Err(self.step_after(&past, &error))),
+        }
+    }
+
+    async fn search(&self, past: &Past) -> Result<Result<Found, CannotContinue>, Error> {
+        let found = self.latest(past.own()).await?;
+        if let Err(why) = past.admits(&found.description) {
+            return Ok(Err(why));
+        }
+        // Any node describes a journal, but only a majority confirms its tail.
+        if let Finder::Cluster(_) = self {
+            found.journal.check_tail().await?;
+        }
+        let (sign, advice) = match past {
+            Past::Nothing | Past::Recorded(_) => return Ok(Ok(found)),
+            Past::Etcd => ("the data directory holds etcd's `member`", IMPORT),
+            Past::Existing => {
+                ("--initial-cluster-state is `existing`", "restore the cluster with `etcd-adapter restore`")
+            }
+        };
+        if !is_unused(&*found.journal).await? {
+            return Ok(Ok(found));
+        }
+        let name = &found.description.name;
+        Ok(Err(CannotContinue(format!(
+            "the journal `{name}` is empty, but {sign}: delete it with `journal delete {name}`, and {advice}"
+        ))))
+    }
+
+    async fn latest(&self, own: Option<&JournalIdentity>) -> Result<Found, Error> {
+        match self {
+            Finder::Given(journal) => {
+                Ok(Found { journal: journal.clone(), description: journal.describe().await?, cluster: None })
+            }
+            Finder::Cluster(nodes) => {
+                let (cluster, source, own_cluster) = &**nodes;
+                let own_cluster = own_cluster.as_ref().and_then(|id| id());
+                let (journal, description) = cluster.latest_in(own_cluster.as_deref(), &source.name, own).await?;
+                Ok(Found { cluster: Some(journal.cluster()), journal: Arc::new(journal), description })
+            }
+        }
+    }
+
+    fn name(&self) -> &str {
+        match self {
+            Finder::Given(_) => "given",
+            Finder::Cluster(nodes) => nodes.1.name.as_str(),
+        }
+    }
+
+    /// The step in which the adapter waits after the nodes gave this answer.
+    fn step_after(&self, past: &Past, error: &Error) -> Step {
+        let name = self.name();
+        if matches!(error, Error::Refused(refusal) if refusal.reason == Reason::NoSuchJournal) {
+            let missing = format!("there is no journal `{name}`");
+            return match past {
+                Past::Nothing => Step::Waiting(format!(
+                    "{missing}: for a new cluster, run `journal create {name} --policy checkpointed`; for one that has \
+                     existed, `etcd-adapter restore`"
+                )),
+                Past::Recorded(_) => Step::Refused(format!("{missing}, but this adapter has run on one: {RESTORE}")),
+                Past::Etcd => {
+                    Step::Refused(format!("{missing}, but the data directory holds etcd's `member`: {IMPORT}"))
+                }
+                Past::Existing => Step::Refused(format!(
+                    "{missing}, but --initial-cluster-state is `existing`: restore the cluster with \
+                     `etcd-adapter restore`"
+                )),
+            };
+        }
+        // A node that rejects this adapter's TLS setup may close the connection before its reason arrives, and then
+        // looks unreachable. So add a hint about the TLS flags that may be missing.
+        let tls_hint = match (self, error) {
+            (Finder::Cluster(nodes), Error::Unavailable(_)) => match &nodes.1.tls {
+                None if nodes.1.allow_plaintext => "",
+                None => "; this adapter connects without TLS (--journal-ca-file)",
+                Some(tls) if tls.identity.is_none() => "; no client certificate is set (--journal-cert-file)",
+                Some(_) => "",
+            },
+            _ => "",
+        };
+        Step::Waiting(format!("{error}{tls_hint}"))
+    }
+
+    /// Returns once the journal of a start has been closed or has lost its majority. The caller then gives up that
+    /// start, which would otherwise wait for ever, and looks for the journal again.
+    pub async fn lost(&self, journal: &dyn Journal, progress: &Progress) {
+        if let Finder::Given(_) = self {
+            return std::future::pending().await;
+        }
+        loop {
+            sleep(LOOK_EVERY).await;
+            // Reading the store cannot be cancelled, so it would keep the store locked for the next start.
+            if journal.check_tail().await.is_err() && !matches!(progress.step(), Step::Reading(_)) {
+                return;
+            }
+        }
+    }
+
+    /// Looks for a replacement whenever the journal of a running replica is closed or out of reach. Returns once there
+    /// is one. If the nodes show that the journal will not come back, reports that in `progress`.
+    pub async fn replacement(self, replica: Arc<Replica>, record: Record, progress: Arc<Progress>) -> Replaced {
+        if let Finder::Given(_) = self {
+            return std::future::pending().await;
+        }
+        let (own, past) = (record.identity, Past::Recorded(record));
+        loop {
+            sleep(LOOK_EVERY).await;
+            if !replica.has_lost_journal() {
+                progress.enter(Step::Finding);
+                continue;
+            }
+            let step = match self.latest(Some(&own)).await {
+                Ok(Found { description, .. }) if description.is_replacement_of(&own) => {
+                    return Replaced { generation: description.generation };
+                }
+                Ok(found) => {
+                    past.admits(&found.description).map_or_else(|why| Step::Refused(why.0), |()| Step::Finding)
+                }
+                Err(error) => self.step_after(&past, &error),
+            };
+            if let Step::Refused(why) = &step {
+                log_refusal(&progress, why);
+            }
+            progress.enter(step);
+        }
+    }
+}
+
+/// Logs why the adapter cannot continue its cluster, unless `progress` shows that reason already.
+pub fn log_refusal(progress: &Progress, why: &str) {
+    if !matches!(progress.step(), Step::Refused(shown) if shown == why) {
+        tracing::error!(trouble = %Trouble::CANNOT_CONTINUE, "cannot continue the cluster: {why}");
+    }
+}
+
+impl Past {
+    fn read(config: &Config, env: &Env) -> anyhow::Result<Past> {
+        let data_directory = data_directory(config, env);
+        Ok(match data_directory.record().context("cannot read the record in the data directory")? {
+            Some(record) => Past::Recorded(record),
+            None if matches!(config.source, Source::Ephemeral) => Past::Nothing,
+            None if data_directory.has_etcd_files() => Past::Etcd,
+            None if config.joins_existing => Past::Existing,
+            None => Past::Nothing,
+        })
+    }
+
+    fn own(&self) -> Option<&JournalIdentity> {
+        match self {
+            Past::Recorded(record) => Some(&record.identity),
+            _ => None,
+        }
+    }
+
+    /// Checks that the journal is open, and that it continues the recorded journal, if there is one.
+    fn admits(&self, description: &Description) -> Result<(), CannotContinue> {
+        if let Past::Recorded(record) = self {
+            check_continues(record, description)?;
+        }
+        if description.closed {
+            return Err(CannotContinue(format!(
+                "the journal `{}` is closed, and its replacement is not published yet: if the restore or salvage was \
+                 interrupted, run it again",
+                description.name
+            )));
+        }
+        Ok(())
+    }
+}
+
+/// Checks that a journal is the recorded one, or a later replacement of it.
+pub(super) fn check_continues(record: &Record, description: &Description) -> Result<(), CannotContinue> {
+    let (name, own) = (&description.name, &record.identity);
+    if record.is_of(description) || description.is_replacement_of(own) {
+        return Ok(());
+    }
+    Err(CannotContinue(if description.lineage == own.lineage && description.generation < own.generation {
+        format!(
+            "the journal `{name}` is older than the one that this adapter has run on: start the nodes that hold \
+             generation {}, or {RESTORE}",
+            own.generation
+        )
+    } else {
+        format!(
+            "the journal `{name}` is not a replacement of the journal `{}` that this adapter has run on: {RESTORE}. \
+             If the new journal has the data that you want, move this adapter's data directory away instead",
+            record.name
+        )
+    }))
+}
+
+/// Whether a journal has never had an entry. Its tail does not show that, because Raft's own records take positions.
+pub async fn is_unused(journal: &dyn Journal) -> Result<bool, Error> {
+    let tail = journal.check_tail().await?;
+    if !is_whole(tail.start) {
+        return Ok(false);
+    }
+    let read = async {
+        let (mut runs, mut reached) = (journal.tail(tail.start).await.ok()?, tail.start);
+        while reached < tail.tail {
+            let run = runs.next().await?.ok()?;
+            if !run.entries.is_empty() {
+                return Some(false);
+            }
+            reached = run.to;
+        }
+        Some(true)
+    };
+    let read = tokio::time::timeout(READ_MAX, read).await;
+    read.ok().flatten().ok_or_else(|| Error::Unavailable("the journal's first entries cannot be read".into()))
+}
+
+/// Whether a journal that begins at `start` has its first entry.
+pub(super) fn is_whole(start: Position) -> bool {
+    start <= State::new(0).applied()
+}

@@ -1,0 +1,234 @@
+//! Bootstrap: [`find`]s the journal, and opens a store that holds the adapter's starting state. `begin.rs` chooses that
+//! state. The adapter then applies the entries that the store lacks ([`replay`]), and notices a restored journal
+//! ([`generation`]). It reports its [`progress`] meanwhile.
+
+mod begin;
+mod directory;
+pub mod find;
+mod follow;
+pub mod generation;
+mod load;
+pub mod progress;
+pub mod replay;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use journal_client::{Description, Journal, TrimPolicy};
+use proto::Position;
+
+use crate::boot::progress::Progress;
+use crate::config::{Config, Source, request_bytes_max};
+use crate::env::{DataDirectory, Env, InMemory};
+use crate::failover::served::{self, ServedPosition, Writer};
+use crate::name::Identity;
+use crate::process::store_space::StoreSpace;
+use crate::record::Record;
+use crate::store::Store;
+use begin::Sources;
+pub use begin::{newest, tail_of};
+pub use directory::{Directory, is_data_directory, read_stopped};
+use etcd_state::mvcc::State;
+pub use find::{CannotContinue, Replaced};
+
+/// How many times to retry opening or deleting a store, and the pause between attempts. Retries are needed because the
+/// store's previous user may still hold it.
+const RELEASE_TRIES: u32 = 50;
+const RELEASE_RETRY: Duration = Duration::from_millis(100);
+/// Before [`drop_store`] deletes the store, it asks the journal whether a new store could be filled. It waits this long
+/// for the answer.
+const ANSWER_MAX: Duration = Duration::from_secs(5);
+
+/// The result of the bootstrap: the adapter's store, and the state that the store holds.
+pub struct Boot {
+    pub cluster_id: u64,
+    pub store: Store,
+    pub state: State,
+    /// Only for a store in the data directory.
+    pub store_space: Option<StoreSpace>,
+    /// The served position. Only for a store in the data directory.
+    pub served_position: Option<ServedPosition>,
+}
+
+/// Checks that the journal is trimmed only up to its checkpoints. A journal that its users may trim freely is unsafe:
+/// it holds the only copy of the data, and after such a trim it cannot fill a new store. For such a journal, this
+/// function fails if the etcd cluster is new, and otherwise only logs an error.
+pub fn check_policy(description: &Description, state: &State) -> anyhow::Result<()> {
+    let name = &description.name;
+    if description.policy == TrimPolicy::Checkpointed {
+        return Ok(());
+    }
+    if state.revision() == State::new(0).revision() && state.members().next().is_none() {
+        bail!(
+            "the journal `{name}` allows its users to trim it, and a trim would destroy the cluster's data: make \
+             another, by `journal delete {name}` and `journal create {name} --policy checkpointed`"
+        );
+    }
+    tracing::error!(
+        "the journal `{name}` allows its users to trim it, but holds the only copy of the data: do not trim it, \
+         and move the cluster to a journal with the policy `checkpointed`"
+    );
+    Ok(())
+}
+
+/// Opens a store with the state to begin with. Uses `env.data_directory` if it is set, and otherwise the configured
+/// data directory.
+pub async fn boot(
+    config: &Config,
+    env: &Env,
+    journal: &Arc<dyn Journal>,
+    description: &Description,
+    progress: &Progress,
+) -> anyhow::Result<Boot> {
+    let (bytes, most) = (config.limits.request_bytes, request_bytes_max(description.entry_bytes_max));
+    if bytes as u64 > most {
+        // The proposer refuses each command that does not fit into an entry.
+        tracing::warn!(bytes, most, "max-request-bytes is more than an entry of the journal can hold");
+    }
+    let store_space = match (&config.source, &env.data_directory) {
+        (Source::Ephemeral, _) | (_, Some(_)) => None,
+        (Source::Cluster(_), None) => {
+            std::fs::create_dir_all(&config.data_dir)
+                .with_context(|| format!("cannot make {}", config.data_dir.display()))?;
+            if !config.shares_disk {
+                directory::warn_if_not_in_memory(&config.data_dir);
+            }
+            Some(StoreSpace::begin(&config.data_dir, config.space)?)
+        }
+    };
+    let served = store_space.as_ref().and_then(|_| served::read(&config.data_dir));
+    let served =
+        served.filter(|(key, _)| *key == journal_key(description)).map_or(Position::NONE, |(_, served)| served);
+    let served_position = match store_space {
+        None => None,
+        Some(_) => Some(
+            ServedPosition::open(&config.data_dir, journal_key(description), Writer::Adapter)
+                .with_context(|| format!("cannot write to {}", config.data_dir.display()))?,
+        ),
+    };
+    let sources = Sources {
+        journal,
+        description,
+        data_directory: data_directory(config, env),
+        drive: env.drive,
+        progress,
+        served,
+        store_space: store_space.as_ref(),
+    };
+    let (store, state) = sources.begin().await?;
+    Ok(Boot { cluster_id: cluster_id(description), store, state, store_space, served_position })
+}
+
+static STORES_DROPPED: AtomicU64 = AtomicU64::new(0);
+
+/// How often this process has dropped its store because other adapters disagreed with it.
+pub fn stores_dropped() -> u64 {
+    STORES_DROPPED.load(Ordering::Relaxed)
+}
+
+/// The cluster id that clients see: the journal's lineage. A restore keeps the lineage, so the cluster id and the
+/// member ids derived from it stay the same.
+pub fn cluster_id(description: &Description) -> u64 {
+    // etcd reserves 0 for "no cluster".
+    description.lineage.0.max(1)
+}
+
+/// A hash of the journal cluster's id and the journal's id. Adapters, supervisors and stores compare it to check that
+/// they belong to the same journal. A restored journal gets a different key, so adapters reject the stores of the old
+/// journal. Such a store may reflect entries that the restore lost.
+pub fn journal_key(description: &Description) -> u64 {
+    description.identity().key
+}
+
+/// Deletes the local store, so that the next start fills another one. First asks the journal whether a new store can be
+/// filled, from a checkpoint or from the first entry. If the journal does not confirm this, returns an error and keeps
+/// the store.
+pub async fn drop_store(config: &Config, env: &Env, journal: &dyn Journal) -> anyhow::Result<()> {
+    check_refills(journal).await?;
+    STORES_DROPPED.fetch_add(1, Ordering::Relaxed);
+    delete(&*data_directory(config, env), |data_directory| data_directory.discard()).await
+}
+
+/// Empties the data directory of a member that was removed, because kubeadm needs an empty directory to add the machine
+/// again. Keeps everything unless the journal confirms that it can fill a store, because the store might otherwise be
+/// the last copy.
+pub async fn leave(config: &Config, env: &Env, journal: &dyn Journal) {
+    let left = async {
+        check_refills(journal).await?;
+        delete(&*data_directory(config, env), |data_directory| data_directory.clear()).await
+    };
+    if let Err(error) = left.await {
+        tracing::warn!("the store of this removed member is kept: {error:#}");
+    }
+}
+
+async fn check_refills(journal: &dyn Journal) -> anyhow::Result<()> {
+    let newest = tokio::time::timeout(ANSWER_MAX, newest(journal)).await;
+    if newest.context("the journal did not report its checkpoints and start in time")??.is_none() {
+        bail!("the journal has neither its first entry nor a checkpoint: nothing could fill the store anew");
+    }
+    Ok(())
+}
+
+async fn delete(
+    data_directory: &dyn DataDirectory,
+    delete: fn(&dyn DataDirectory) -> std::io::Result<()>,
+) -> anyhow::Result<()> {
+    let mut tries = 0;
+    // Retry, because a flush that is still running writes into the directory.
+    while let Err(error) = delete(data_directory) {
+        if tries == RELEASE_TRIES {
+            return Err(error).with_context(|| format!("cannot delete the store in {}", data_directory.place()));
+        }
+        tries += 1;
+        tokio::time::sleep(RELEASE_RETRY).await;
+    }
+    Ok(())
+}
+
+/// Records the journal that the adapter runs on. Call it before the adapter serves or proposes anything.
+pub fn record(config: &Config, env: &Env, description: &Description) -> anyhow::Result<()> {
+    let (data_directory, record) = (data_directory(config, env), Record::of(description));
+    if data_directory.record()?.as_ref() != Some(&record) {
+        data_directory.keep_record(&record).context("cannot write the record")?;
+    }
+    Ok(())
+}
+
+/// Opens the store without a journal. Returns `None` unless it holds a state of the recorded journal.
+pub async fn open_offline(config: &Config, env: &Env) -> anyhow::Result<Option<(Record, Store, State)>> {
+    let data_directory = data_directory(config, env);
+    let Some(record) = data_directory.record()? else { return Ok(None) };
+    let loaded = begin::open(&data_directory, env.drive, |data_directory| {
+        let store = data_directory.open()?;
+        Ok(store.load()?.map(|(origin, state)| (origin, store, state)))
+    });
+    let loaded = loaded.await?.filter(|(origin, ..)| origin.journal == record.identity.key);
+    Ok(loaded.map(|(_, store, state)| (record, store, state)))
+}
+
+/// The identity, which distinguishes this adapter after a restart from a different adapter with the same name.
+pub fn identity(config: &Config, env: &Env) -> std::io::Result<Identity> {
+    // The node's directory is locked, and outlasts a store on a tmpfs.
+    if let Some(node) = config.node {
+        return Ok(Identity(node.id.0 as u32));
+    }
+    let drawn = Identity(env.random.next() as u32);
+    match &config.source {
+        Source::Ephemeral => Ok(drawn),
+        Source::Cluster(_) => data_directory(config, env).identity(drawn),
+    }
+}
+
+pub fn data_directory(config: &Config, env: &Env) -> Arc<dyn DataDirectory> {
+    match (&env.data_directory, &config.source) {
+        (Some(data_directory), _) => data_directory.clone(),
+        (None, Source::Ephemeral) => Arc::new(InMemory::default()),
+        (None, Source::Cluster(_)) => Arc::new(directory::Directory::below(&config.data_dir)),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,236 @@
+//! The progress of an adapter's start: its present step, the rate, and what is left. A start may take long, and no
+//! client is served meanwhile. The log, `/readyz` and `/metrics` all take the progress from here.
+
+use std::fmt;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use journal_service::stderr;
+use parking_lot::Mutex;
+use proto::{Position, Trouble};
+use tokio::time::{Instant, timeout};
+
+use crate::apply::{Applier, SharedApplyStatus};
+use crate::metrics::Metrics;
+use crate::process::progress_bar::{self, ProgressBar, UPDATE_EVERY, write_left};
+
+/// Interval between two progress lines in the log.
+const LOG_EVERY: Duration = Duration::from_secs(5);
+
+/// The step that a start is in.
+#[derive(Default)]
+pub struct Progress(Mutex<Step>);
+
+#[derive(Clone, Default)]
+pub enum Step {
+    /// Finding the journal and the state to start from.
+    #[default]
+    Finding,
+    /// The journal does not answer, for this reason.
+    Waiting(String),
+    /// The adapter cannot continue its cluster, for this reason.
+    Refused(String),
+    /// Reading the store that an earlier process left. The string says where the store is.
+    Reading(String),
+    Loading(Arc<Loading>),
+    Replaying(Arc<Replay>),
+}
+
+impl Progress {
+    pub fn step(&self) -> Step {
+        self.0.lock().clone()
+    }
+
+    pub fn enter(&self, step: Step) {
+        *self.0.lock() = step;
+    }
+
+    /// Enters `step`, and runs `work` to its end. Meanwhile logs the progress, or draws a progress bar if the log goes
+    /// to a terminal.
+    pub async fn follow<T>(&self, step: Step, work: impl Future<Output = T>) -> T {
+        self.enter(step);
+        let mut work = pin!(work);
+        let mut bar = stderr::terminal().map(ProgressBar);
+        let every = if bar.is_some() { UPDATE_EVERY } else { LOG_EVERY };
+        loop {
+            match (timeout(every, &mut work).await, &mut bar) {
+                (Ok(ended), _) => return ended,
+                (Err(_), Some(bar)) => bar.draw(&self.step().drawn()),
+                (Err(_), None) => tracing::info!("{}", self.step()),
+            }
+        }
+    }
+}
+
+impl Step {
+    /// This step as a line of a progress bar.
+    fn drawn(&self) -> progress_bar::ProgressLine {
+        let (step, done, total, took, unit) = match self {
+            Step::Finding => ("finding the journal and the store", 0, 0, Duration::ZERO, ("", 1)),
+            Step::Waiting(_) | Step::Refused(_) => ("waiting for the journal", 0, 0, Duration::ZERO, ("", 1)),
+            Step::Reading(_) => ("reading the store", 0, 0, Duration::ZERO, ("", 1)),
+            Step::Loading(it) => ("loading the checkpoint", it.loaded(), it.bytes, it.took(), ("MB", 1_000_000)),
+            Step::Replaying(it) => {
+                let done = it.applied().0 - it.from.0;
+                ("replaying the journal", done, done + it.left(), it.took(), ("entries", 1))
+            }
+        };
+        progress_bar::ProgressLine { step, done, total, took, unit }
+    }
+
+    /// The trouble (the name of a condition, for operators) that an adapter reports while it is in this step.
+    pub fn trouble(&self) -> Trouble {
+        match self {
+            Step::Waiting(_) => Trouble::NO_JOURNAL,
+            Step::Refused(_) => Trouble::CANNOT_CONTINUE,
+            Step::Replaying(replay) if replay.is_disputed() => Trouble::DISAGREES,
+            _ => Trouble::STARTING,
+        }
+    }
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Step::Finding => write!(f, "finding the journal and the store"),
+            Step::Waiting(why) => write!(f, "waiting for the journal: {why}"),
+            Step::Refused(why) => f.write_str(why),
+            Step::Reading(place) => write!(f, "reading the store in {place}"),
+            Step::Loading(loading) => loading.fmt(f),
+            Step::Replaying(replay) => replay.fmt(f),
+        }
+    }
+}
+
+/// A checkpoint that is being loaded.
+pub struct Loading {
+    position: Position,
+    began: Instant,
+    /// Total size of the checkpoint's pieces.
+    pub bytes: u64,
+    /// Bytes that are loaded so far.
+    loaded: AtomicU64,
+    rows: AtomicU64,
+}
+
+impl Loading {
+    /// `position` and `bytes` come from the checkpoint's registration.
+    pub fn new(position: Position, bytes: u64) -> Loading {
+        Loading { position, began: Instant::now(), bytes, loaded: AtomicU64::new(0), rows: AtomicU64::new(0) }
+    }
+
+    /// Adds `bytes` to the loaded bytes, and sets the total of loaded rows.
+    pub fn advance(&self, bytes: usize, rows: u64) {
+        self.loaded.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.rows.store(rows, Ordering::Relaxed);
+    }
+
+    pub fn loaded(&self) -> u64 {
+        self.loaded.load(Ordering::Relaxed)
+    }
+
+    pub fn rows(&self) -> u64 {
+        self.rows.load(Ordering::Relaxed)
+    }
+
+    pub fn took(&self) -> Duration {
+        self.began.elapsed()
+    }
+}
+
+impl fmt::Display for Loading {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Loading { position, bytes, .. } = self;
+        let (loaded, rows, took) = (self.loaded(), self.rows(), self.took().as_secs_f64().max(0.001));
+        let mb = |bytes: u64| bytes as f64 / 1e6;
+        write!(f, "loading the checkpoint at {position}: {:.0} of {:.0} MB, {rows} rows", mb(loaded), mb(*bytes))?;
+        write!(f, ", {:.0} MB/s", mb(loaded) / took)?;
+        write_left(f, took, loaded, bytes.saturating_sub(loaded))
+    }
+}
+
+/// A replay of the journal.
+pub struct Replay {
+    from: Position,
+    target: Position,
+    began: Instant,
+    apply_status: SharedApplyStatus,
+    metrics: Arc<Metrics>,
+    /// Number of entries that this process had applied before this replay began.
+    before: u64,
+}
+
+impl Replay {
+    pub fn new(applier: &Applier, target: Position) -> Replay {
+        let (apply_status, metrics) = (applier.apply_status.clone(), applier.metrics.clone());
+        let from = apply_status.lock().applied;
+        let before = metrics.entries.get();
+        Replay { from, target, began: Instant::now(), apply_status, metrics, before }
+    }
+
+    pub fn applied(&self) -> Position {
+        self.apply_status.lock().applied
+    }
+
+    pub fn target(&self) -> Position {
+        self.target
+    }
+
+    /// Entries that this process has applied.
+    pub fn entries(&self) -> u64 {
+        self.metrics.entries.get()
+    }
+
+    /// Entries that this replay has applied.
+    pub fn replayed(&self) -> u64 {
+        self.entries() - self.before
+    }
+
+    pub fn took(&self) -> Duration {
+        self.began.elapsed()
+    }
+
+    /// Whether the replayed state differs from the state that adapters had when they first applied these entries.
+    pub fn is_disputed(&self) -> bool {
+        self.apply_status.lock().dispute.is_some()
+    }
+
+    pub fn left(&self) -> u64 {
+        self.target.0.saturating_sub(self.applied().0)
+    }
+}
+
+impl fmt::Display for Replay {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let dispute = self.apply_status.lock().dispute;
+        if let Some(dispute) = dispute.filter(|_| self.left() == 0) {
+            return write!(f, "{dispute}; see --accept-replay={}", dispute.differs);
+        }
+        let (applied, target, took) = (self.applied(), self.target, self.took().as_secs_f64().max(0.001));
+        let rate = self.replayed() as f64 / took;
+        write!(f, "replaying the journal: at {applied} of {target}, {rate:.0} entries/s")?;
+        write_left(f, took, applied.0 - self.from.0, self.left())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn progress_of_a_load_has_rate_and_remaining_time() {
+        let progress = Progress::default();
+        assert_eq!(progress.step().to_string(), "finding the journal and the store");
+        let loading = Arc::new(Loading::new(Position(4711), 900_000_000));
+        let work = async {
+            tokio::time::sleep(Duration::from_secs(2)).await;
+            loading.advance(300_000_000, 1000);
+            progress.step().to_string()
+        };
+        let shown = progress.follow(Step::Loading(loading.clone()), work).await;
+        let expected = "loading the checkpoint at 4711: 300 of 900 MB, 1000 rows, 150 MB/s, about 4 s left";
+        assert_eq!(shown, expected);
+    }
+}

@@ -1,0 +1,264 @@
+//! Writes the pieces of a checkpoint into its journal, and reads them back.
+//!
+//! An upload must not slow down clients. So the threads that serve clients do none of the reading and compressing.
+//! Pieces are appended one at a time, and after each step of work the task rests three times as long as the step took.
+//! So a checkpoint uses at most a quarter of the disks' time and of one core, however fast the disks are. This limits
+//! the rate without any setting. After a minute, the share rises to a half, because the journal grows until the
+//! checkpoint is registered, and the snapshot keeps compacted rows in the store.
+//!
+//! The next rows are encoded while the pieces of the last ones are appended (pipelining, one step ahead).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt;
+use journal_client::{Entry, Journal, TailEntry};
+use parking_lot::Mutex;
+use proto::Position;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{GivenUp, Progress};
+use crate::env::Drive;
+use crate::snapshot::{Closed, Snapshot};
+use crate::store::read_records;
+use etcd_state::checkpoint::{Decoder, Encoder, Item, Manifest, Unreadable};
+use etcd_state::mvcc::{ContentHash, Restore, Unusable};
+
+/// After each step of work, the task rests this many times as long as the step took.
+const REST_FACTOR: u32 = 3;
+/// Once an upload has taken this long, each rest is only as long as its step.
+const HURRY_AFTER: Duration = Duration::from_secs(60);
+/// The longest rest. Other adapters treat a checkpoint as abandoned if it gets no new piece for a long time, so this
+/// limit is far below that time.
+const REST_MAX: Duration = Duration::from_secs(10);
+/// Longest wait for the next part of a checkpoint that is read back.
+const READ_BACK_MAX: Duration = Duration::from_secs(30);
+/// Interval between two progress lines in the log.
+const LOG_EVERY: Duration = Duration::from_secs(60);
+
+/// Encodes a snapshot as the pieces of a checkpoint.
+pub struct SnapshotPieces {
+    snapshot: Snapshot,
+    encoder: Encoder,
+    /// The manifest, which describes the checkpoint and is written at its end. Its content hash is the sum of the
+    /// hashes of the rows that are encoded so far.
+    pub manifest: Manifest,
+}
+
+impl SnapshotPieces {
+    /// Reads, checks and encodes the records (all state other than rows). Blocks for as long as that takes.
+    pub fn open(snapshot: Snapshot, piece_bytes_max: usize) -> Result<SnapshotPieces, GivenUp> {
+        let (origin, records) = read_records(snapshot.records()?).map_err(Closed::from)?;
+        let mut encoder = Encoder::with_pieces_of(piece_bytes_max)?;
+        let mut restore = Restore::new();
+        for (key, record) in records {
+            encoder.record(key, &record)?;
+            restore.record(key, record).map_err(|why| Closed::Store(why.into()))?;
+        }
+        // Check the stored records against the hash that the state in memory had. The content hash would not reveal a
+        // damaged record, because it covers only the rows. One such record would make an adapter refuse to load the
+        // checkpoint.
+        let (found, expected) = (restore.without_rows().records_hash(), snapshot.records_hash);
+        if found != expected {
+            return Err(Closed::Store(Unusable::Hash { found, expected }.into()).into());
+        }
+        let manifest = Manifest {
+            position: origin.entry,
+            checksum: origin.checksum,
+            revision: snapshot.revision,
+            compact_revision: snapshot.compact_revision,
+            state_hash: snapshot.hash,
+            ..Manifest::default()
+        };
+        Ok(SnapshotPieces { snapshot, encoder, manifest })
+    }
+
+    pub fn rows(&self) -> usize {
+        self.snapshot.versions()
+    }
+
+    /// Encodes the next rows, and returns the pieces that they complete, which may be none. Returns `None` after the
+    /// last row. Blocks.
+    fn next(&mut self) -> Result<Option<Vec<Bytes>>, GivenUp> {
+        let rows = self.snapshot.rows()?;
+        if rows.is_empty() {
+            return Ok(None);
+        }
+        let mut pieces = Vec::new();
+        for row in &rows {
+            // Hash the bytes that were read from the store, instead of taking the hash from the index in memory. A
+            // damaged row is then noticed before the checkpoint is registered, and not only when an adapter loads it.
+            self.manifest.content_hash = self.manifest.content_hash.wrapping_add(ContentHash::of_row(row));
+            self.encoder.row(row)?;
+            pieces.extend(std::iter::from_fn(|| self.encoder.piece()));
+        }
+        Ok(Some(pieces))
+    }
+}
+
+/// The journal of one checkpoint, and what was written to it.
+pub struct Upload {
+    journal: Arc<dyn Journal>,
+    drive: Drive,
+    progress: Arc<Mutex<Progress>>,
+    pub bytes: u64,
+    /// The position after the last piece.
+    pub end: Position,
+    pub rested: Duration,
+    began: Instant,
+    logged: Instant,
+}
+
+impl Upload {
+    pub fn new(journal: Arc<dyn Journal>, drive: Drive, progress: Arc<Mutex<Progress>>) -> Upload {
+        let (end, rested, logged) = (Position::NONE, Duration::ZERO, Instant::now());
+        Upload { journal, drive, progress, bytes: 0, end, rested, began: logged, logged }
+    }
+
+    /// Appends all pieces. Returns the content hash of the rows in them.
+    pub async fn write(&mut self, mut source: SnapshotPieces) -> Result<u128, GivenUp> {
+        let (drive, mut pieces) = (self.drive, Vec::new());
+        loop {
+            let began = Instant::now();
+            let next = drive.run(move || {
+                let encoded = source.next();
+                (source, encoded)
+            });
+            let next = async move { (next.await, began.elapsed()) };
+            let ((next, took), appended) = tokio::join!(next, self.append_all(pieces));
+            appended?;
+            let encoded;
+            (source, encoded) = next.ok_or(Closed::Stopped)?;
+            let encoded = encoded?;
+            self.rest_after(began, took).await;
+            let Some(encoded) = encoded else { break };
+            pieces = encoded;
+        }
+        let SnapshotPieces { encoder, manifest, .. } = source;
+        for piece in encoder.finish(manifest)? {
+            self.append(piece).await?;
+        }
+        Ok(manifest.content_hash)
+    }
+
+    async fn append_all(&mut self, pieces: Vec<Bytes>) -> Result<(), GivenUp> {
+        for piece in pieces {
+            self.append(piece).await?;
+        }
+        Ok(())
+    }
+
+    /// Appends one piece. An unknown outcome is an error and is not retried, because the piece may be in the journal
+    /// already, and a retry would duplicate it.
+    async fn append(&mut self, piece: Bytes) -> Result<(), GivenUp> {
+        let began = Instant::now();
+        let bytes = piece.len() as u64;
+        self.end = self.journal.append(Entry::new(piece)).await?.next();
+        self.bytes += bytes;
+        self.progress.lock().written_bytes = self.bytes;
+        if self.logged.elapsed() > LOG_EVERY {
+            self.logged = Instant::now();
+            tracing::info!(bytes = self.bytes, "writing the checkpoint");
+        }
+        self.rest(began).await;
+        Ok(())
+    }
+
+    /// Rests after a step of work that began at this time.
+    async fn rest(&mut self, began: Instant) {
+        self.rest_after(began, began.elapsed()).await;
+    }
+
+    /// The same for a step that may have ended earlier. The time since its end counts as rest.
+    async fn rest_after(&mut self, began: Instant, took: Duration) {
+        let factor = if self.began.elapsed() < HURRY_AFTER { REST_FACTOR } else { 1 };
+        let rest = (took + (factor * took).min(REST_MAX)).saturating_sub(began.elapsed());
+        self.rested += rest;
+        sleep(rest).await;
+    }
+
+    /// Reads all pieces from the journal, and checks that they hold rows of this content hash.
+    pub async fn read_back(&mut self, content_hash: u128) -> Result<(), GivenUp> {
+        let start = self.journal.check_tail().await?.start;
+        let mut tail = self.journal.tail(start).await?;
+        let mut reading = PieceReader { decoder: Decoder::new()?, content_hash: 0 };
+        loop {
+            let began = Instant::now();
+            let run = timeout(READ_BACK_MAX, tail.next()).await.ok().flatten().ok_or(GivenUp::Silent)??;
+            let next = self.drive.run(move || {
+                let manifest = reading.read(&run.entries);
+                (reading, manifest)
+            });
+            let manifest;
+            (reading, manifest) = next.await.ok_or(Closed::Stopped)?;
+            if let Some(manifest) = manifest? {
+                let is_right = [manifest.content_hash, reading.content_hash] == [content_hash; 2];
+                return if is_right { Ok(()) } else { Err(GivenUp::Different) };
+            }
+            self.rest(began).await;
+        }
+    }
+}
+
+struct PieceReader {
+    decoder: Decoder,
+    content_hash: u128,
+}
+
+impl PieceReader {
+    /// Reads some pieces. Returns the manifest if it has reached the end of the checkpoint. Blocks.
+    fn read(&mut self, pieces: &[TailEntry]) -> Result<Option<Manifest>, Unreadable> {
+        let PieceReader { decoder, content_hash } = self;
+        for piece in pieces {
+            let manifest = decoder.piece(&piece.payload, &mut |item| {
+                if let Item::Row(row) = item {
+                    *content_hash = content_hash.wrapping_add(ContentHash::of_row(&row));
+                }
+                Ok::<_, Unreadable>(())
+            })?;
+            if manifest.is_some() {
+                return Ok(manifest);
+            }
+        }
+        Ok(None)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use etcd_state::mvcc::{Imported, MetaKey, State};
+    use parking_lot::RwLock;
+    use proto::JournalId;
+
+    use super::*;
+    use crate::snapshot::Snapshots;
+    use crate::store::{Batch, Memory, Origin, Store};
+    use crate::view::View;
+
+    #[test]
+    fn no_checkpoint_is_made_of_a_damaged_record() {
+        let with_lease = |ttl: i64| {
+            let auth = State::new(1).auth().clone();
+            let imported =
+                Imported { revision: 1, compact_revision: -1, leases: vec![(7, ttl)], alarms: Vec::new(), auth };
+            Restore::import(imported).finish().unwrap()
+        };
+        let store = Store::memory(Arc::new(Memory::new()));
+        let view = View::new(Arc::new(RwLock::new(with_lease(60))), store.clone());
+        let open_after_write = |written: &State| {
+            let records = Batch::of_records(BTreeSet::from([MetaKey::Lease(7)]));
+            let origin = Origin { journal: 1, entry: Position(1), checksum: 0, dispute: None };
+            store.write(&records.seal(written, origin)).unwrap();
+            let (snapshots, checkpoint) = (Snapshots::default(), JournalId(1));
+            let opening = snapshots.open_after_marker(checkpoint);
+            snapshots.serve(Some(checkpoint), &view).unwrap();
+            SnapshotPieces::open(futures::executor::block_on(opening).unwrap(), 1 << 20).map(drop)
+        };
+        assert!(open_after_write(&with_lease(60)).is_ok());
+        let refused = open_after_write(&with_lease(61));
+        assert!(matches!(refused, Err(GivenUp::Snapshot(Closed::Store(_)))), "{refused:?}");
+    }
+}

@@ -1,0 +1,212 @@
+//! This adapter's copy of the journal's state: the [`Replica`]. This crate owns the store, and everything that reads or
+//! changes it. It may not know etcd's services or the listeners of clients (`etcd-server`), nor Raft. `start.rs` starts
+//! a replica, and wires its parts together.
+//!
+//! At its start, an adapter opens a store and applies the entries that the store lacks ([`boot`]), and takes its
+//! [`name`]. In the program `etcd`, [`nodes`] keeps the journal's nodes in agreement with the members.
+//!
+//! A write goes to the journal as a [`proposal`], comes back through [`apply`], and ends in the [`store`]. Reads use
+//! the [`view`]. A [`linearizable`] read first waits until this adapter has applied the journal up to its tail.
+//! Watchers get their changes from [`watch`]. Long readers hold a [`snapshot`]. [`partitions`] give sets of keys quotas
+//! of their own.
+//!
+//! In the background, [`lease_clock`] decides when leases expire, [`auto_compaction`] when to compact, [`checkpoint`]
+//! writes checkpoints, and [`divergence`] compares state hashes. `periodic_tasks` drives lease expiry,
+//! auto-compaction, feature levels and alarms. [`mod@env`] is what the simulation replaces.
+//!
+//! Five modules lie below all these, and the crates above use them too. [`config`] reads the settings once, [`metrics`]
+//! holds the counters, [`auth`] identifies clients, [`failover`] has what supervisor and adapter share, and [`process`]
+//! has the parts of a process that do not depend on etcd.
+
+pub mod apply;
+pub mod auth;
+pub mod auto_compaction;
+pub mod boot;
+pub mod checkpoint;
+pub mod config;
+pub mod divergence;
+pub mod env;
+pub mod failover;
+pub mod lease_clock;
+pub mod linearizable;
+pub mod metrics;
+pub mod name;
+pub mod nodes;
+pub mod partitions;
+mod periodic_tasks;
+pub mod process;
+pub mod proposal;
+mod readiness;
+pub mod record;
+pub mod snapshot;
+mod start;
+pub mod store;
+pub mod summary;
+pub mod view;
+pub mod watch;
+
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use proto::Position;
+
+use crate::config::Config;
+use crate::failover::served::ForwardedPosition;
+use crate::process::liveness::Work;
+use crate::process::store_space::StoreSpace;
+use crate::summary::{Summary, known_adapters, reported_ms};
+use apply::{ApplyStatus, SharedApplyStatus};
+use env::Drive;
+use etcd_state::command::{AlarmAction, AlarmKind, Command};
+use etcd_state::mvcc::Alarm;
+use lease_clock::LeaseClock;
+use linearizable::ReadConfirmation;
+use partitions::Partitions;
+use proposal::Proposer;
+use record::Record;
+use snapshot::Snapshots;
+use view::{ReadError, View};
+use watch::Hub;
+
+pub use periodic_tasks::TRIM_TICK;
+pub use start::{Background, Process};
+
+/// Lets unit tests share files with `tests/`, because those files refer to the crate by name.
+#[cfg(test)]
+extern crate self as etcd_replica;
+
+/// The journal's leader counts as lost if it has not answered for this many election timeouts.
+const LEADER_LOST_AFTER: u32 = 3;
+/// If the journal has not answered for this long, the adapter flushes its store and looks for a replacement. An idle
+/// adapter asks the journal every second, so this must be longer than a second.
+const JOURNAL_LOST_AFTER: Duration = Duration::from_millis(1500);
+
+/// The handles to this adapter's copy of the journal. Its tasks run as long as its [`Background`] lives.
+pub struct Replica {
+    config: Config,
+    /// The hash that identifies the journal (see [`boot::journal_key`]).
+    pub journal_key: u64,
+    pub cluster_id: u64,
+    /// This adapter's member id. Set once at startup, normally when this adapter's first `Hello` entry is applied.
+    pub member_id: OnceLock<u64>,
+    /// `None` unless the journal is on nodes that this adapter has found itself.
+    pub nodes: Option<Arc<nodes::Nodes>>,
+    pub view: View,
+    pub proposer: Proposer,
+    pub partitions: Partitions,
+    pub reads: ReadConfirmation,
+    pub hub: Hub,
+    pub snapshots: Snapshots,
+    pub checkpoints: Arc<Mutex<checkpoint::Progress>>,
+    pub leases: Arc<Mutex<LeaseClock>>,
+    pub apply_status: SharedApplyStatus,
+    /// Progress of apply within the entry that it is working on.
+    work: Work,
+    /// Disk space of the store, if the store has a directory.
+    store_space: Option<StoreSpace>,
+    /// `None` if the store has no directory, in which case no client is ever forwarded.
+    forwarded: Option<ForwardedPosition>,
+    /// Whether this adapter's status reports say that it is ready.
+    reports_ready: Arc<AtomicBool>,
+    /// The store was opened without a journal, only to be handed out. Its state never changes.
+    pub is_offline: bool,
+    record: Record,
+    /// The served position of earlier processes, where it may be beyond this store. `None` if it is unknown.
+    served_before: Option<Position>,
+}
+
+impl Replica {
+    /// Whether a client may have seen a newer state at a standby adapter than this replica has.
+    pub fn is_behind_its_clients(&self) -> bool {
+        self.forwarded.as_ref().is_some_and(|forwarded| forwarded.is_above(self.view.applied()))
+    }
+
+    /// Whether this adapter is the leader of the adapters, which does the work that exactly one adapter must do.
+    pub fn leads(&self) -> bool {
+        self.view.with_state(|state| Some(&state.leader()) == self.member_id.get())
+    }
+
+    /// Whether the journal answered recently, which means that it has a leader.
+    pub fn has_leader(&self) -> bool {
+        let lost_after = self.config.limits.election_timeout.max(Duration::from_secs(1)) * LEADER_LOST_AFTER;
+        !self.is_offline && self.reads.last_answer().is_some_and(|answer| answer.at.elapsed() < lost_after)
+    }
+
+    /// Whether the journal has stopped answering, or is closed. This may be no more than an election.
+    pub fn has_lost_journal(&self) -> bool {
+        self.reads.last_answer().is_none_or(|answer| answer.at.elapsed() > JOURNAL_LOST_AFTER)
+    }
+
+    /// What a rebuild must know about this copy.
+    pub fn summary(&self) -> Result<Summary, store::StoreError> {
+        let is_disputed = self.view.store().origin()?.is_some_and(|origin| origin.dispute.is_some());
+        let ApplyStatus { applied, hash, disagrees, doubtful, .. } = *self.apply_status.lock();
+        let forwarded = self.forwarded.as_ref().map_or(Position::NONE, ForwardedPosition::get);
+        let (known, time_ms) = self.view.with_state(|state| (known_adapters(state), reported_ms(state)));
+        let Record { cluster_id, identity, is_ahead, .. } = self.record.clone();
+        Ok(Summary {
+            name: self.config.name.clone(),
+            cluster_id,
+            key: identity.key,
+            lineage: identity.lineage.0,
+            generation: identity.generation,
+            applied: applied.0,
+            hash,
+            served: self.served_before.map(|before| before.max(applied).max(forwarded).0),
+            has_leader: self.has_leader(),
+            disagrees: is_disputed || is_ahead || doubtful && disagrees.is_some(),
+            known,
+            time_ms,
+        })
+    }
+
+    /// Flushes the store, so that it keeps all applied entries if the process is killed.
+    pub async fn flush(&self, drive: Drive) {
+        let store = self.view.store().clone();
+        let Some(flushed) = drive.run(move || store.flush().and_then(|()| store.flushed())).await else { return };
+        if let Ok(Some(flushed)) = self.view.record_failure(flushed.map_err(ReadError::from)) {
+            self.apply_status.lock().flushed = flushed.applied;
+        }
+    }
+
+    /// Whether this adapter joined as a learner and has not been promoted yet.
+    pub fn is_learner(&self) -> bool {
+        self.member_id.get().is_some_and(|own| self.view.is_learner(*own))
+    }
+
+    /// Whether the store has less disk space left than its reserve.
+    pub fn is_below_reserve(&self) -> bool {
+        self.store_space.as_ref().is_some_and(StoreSpace::is_below_reserve)
+    }
+
+    /// Whether the store lacks the disk space for a write. An essential write may use half of the reserve.
+    pub fn lacks_space(&self, is_essential: bool) -> bool {
+        let lacks = if is_essential { StoreSpace::is_below_half_reserve } else { StoreSpace::is_below_reserve };
+        self.store_space.as_ref().is_some_and(lacks)
+    }
+
+    /// The quota as etcd reports it, beside the total size. With partitions, it is the sum of their quotas.
+    pub fn reported_quota(&self) -> i64 {
+        let Some(in_force) = self.partitions.in_force() else { return self.config.limits.reported_quota() };
+        in_force.total_quota().map_or(-1, |quota| i64::try_from(quota).unwrap_or(i64::MAX))
+    }
+
+    /// Returns a NOSPACE alarm for this member while the journal refuses this adapter's writes for lack of space.
+    /// Unlike other alarms, this one is not in the replicated state, and needs no disarming: it disappears once the
+    /// journal accepts writes again.
+    pub fn journal_alarm(&self) -> Option<Alarm> {
+        let raised = self.proposer.is_out_of_space() && !self.view.has_alarm(AlarmKind::NoSpace);
+        let member = self.member_id.get().copied().unwrap_or_default();
+        raised.then_some(Alarm { kind: AlarmKind::NoSpace, member })
+    }
+
+    /// Proposes the NOSPACE alarm for all adapters, unless the alarm is already active.
+    pub fn raise_no_space(&self) {
+        let member = self.member_id.get().copied().unwrap_or_default();
+        if !self.view.has_alarm(AlarmKind::NoSpace) {
+            self.proposer.submit(Command::Alarm { action: AlarmAction::Activate, member, kind: AlarmKind::NoSpace });
+        }
+    }
+}

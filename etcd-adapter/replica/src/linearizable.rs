@@ -1,0 +1,360 @@
+//! Linearizable reads (ReadIndex): this adapter asks the journal for its tail, and answers a read once it has applied
+//! everything up to that tail. One such request confirms all the reads that wait.
+//!
+//! The journal's answer counts only for reads that arrived before the request was sent. Correctness depends on no
+//! clock, because the journal's leader has a quorum confirm its leadership for every request.
+//!
+//! If commands wait to be sent, a read needs no request: it waits until this adapter's next entry is applied
+//! ([`Proposer::confirm_read`]). That entry is first sent after the read arrived, so it follows every write that was
+//! acknowledged before the read. If the entry is not applied within 50 ms, the read falls back to a request.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use journal_client::{Error, Journal};
+use parking_lot::Mutex;
+use proto::Position;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::metrics::Metrics;
+use crate::proposal::Proposer;
+
+/// Interval at which an idle adapter asks for the tail, to find out whether it is stale.
+const IDLE_EVERY: Duration = Duration::from_secs(1);
+/// Pause after a request that failed.
+const RETRY: Duration = Duration::from_millis(50);
+/// If two answers of the journal are further apart than this, the time between them counts as an outage. The lag
+/// ([`ReadConfirmation::behind_for`]) then starts again from zero.
+const OUTAGE: Duration = Duration::from_secs(3);
+/// Time after which a read that waits for an entry sends a request of its own.
+const ENTRY_WAIT_MAX: Duration = Duration::from_millis(50);
+/// If one answer confirms more reads than this, the next request is delayed by `REST`, so that many more reads share
+/// it. This pays off because one request costs the nodes as much as dozens of reads cost this adapter. With fewer
+/// reads, there is no delay.
+const MANY_READS: usize = 8;
+const REST: Duration = Duration::from_millis(1);
+/// Maximum number of reads that may wait for the next request. Further ones are refused.
+const WAITING_MAX: usize = 100_000;
+
+/// Why a read cannot be answered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Unconfirmed {
+    Timeout,
+    TooMany,
+    Stopped,
+    /// Clients are served by another adapter now.
+    FailedOver,
+}
+
+/// The journal's last answer.
+#[derive(Debug, Clone, Copy)]
+pub struct JournalAnswer {
+    pub tail: Position,
+    pub term: u64,
+    pub at: Instant,
+}
+
+/// Confirms reads. Cheap to clone.
+#[derive(Clone)]
+pub struct ReadConfirmation {
+    shared: Arc<Shared>,
+    proposer: Proposer,
+}
+
+struct Shared {
+    state: Mutex<State>,
+    wake: Notify,
+    timeout: Duration,
+}
+
+struct State {
+    /// Reads that wait for the next request.
+    waiting: Vec<oneshot::Sender<()>>,
+    /// Reads of the request that is under way.
+    requested: Vec<oneshot::Sender<()>>,
+    /// Reads that wait for apply to reach their confirmed tail, in ascending order of tails.
+    due: VecDeque<(Position, Vec<oneshot::Sender<()>>)>,
+    applied: Position,
+    /// A tail that the journal has reported and that apply has not reached yet, and the time of that report. The lag is
+    /// measured from that time. Once apply reaches this tail, the journal's latest answer takes its place.
+    behind: Option<(Position, Instant)>,
+    last_answer: Option<JournalAnswer>,
+    stopped: bool,
+    failed_over: bool,
+}
+
+impl State {
+    fn is_awaited(&self) -> bool {
+        !self.waiting.is_empty() || !self.requested.is_empty()
+    }
+
+    /// Fails all waiting reads.
+    fn forget_readers(&mut self) {
+        self.waiting.clear();
+        self.requested.clear();
+        self.due.clear();
+    }
+}
+
+impl ReadConfirmation {
+    /// `answer` is what the journal answered a moment ago.
+    pub fn new(
+        proposer: Proposer,
+        applied: Position,
+        answer: journal_client::Tail,
+        timeout: Duration,
+    ) -> ReadConfirmation {
+        let state = State {
+            waiting: Vec::new(),
+            requested: Vec::new(),
+            due: VecDeque::new(),
+            applied,
+            behind: None,
+            last_answer: Some(JournalAnswer { tail: answer.tail, term: answer.term, at: Instant::now() }),
+            stopped: false,
+            failed_over: false,
+        };
+        ReadConfirmation {
+            shared: Arc::new(Shared { state: Mutex::new(state), wake: Notify::new(), timeout }),
+            proposer,
+        }
+    }
+
+    /// Returns once this adapter has applied every write that was acknowledged before the call, and reads can see it.
+    pub async fn confirm(&self) -> Result<(), Unconfirmed> {
+        let deadline = Instant::now() + self.shared.timeout;
+        if let Some(arrived) = self.proposer.confirm_read()
+            && let Ok(Ok(())) = timeout(ENTRY_WAIT_MAX, arrived).await
+        {
+            return Ok(());
+        }
+        let (answer, confirmed) = oneshot::channel();
+        {
+            let mut state = self.shared.state.lock();
+            if state.stopped {
+                return Err(Unconfirmed::Stopped);
+            }
+            if state.failed_over {
+                return Err(Unconfirmed::FailedOver);
+            }
+            if state.waiting.len() >= WAITING_MAX {
+                return Err(Unconfirmed::TooMany);
+            }
+            state.waiting.push(answer);
+        }
+        self.shared.wake.notify_one();
+        match tokio::time::timeout_at(deadline, confirmed).await {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(_)) if self.shared.state.lock().failed_over => Err(Unconfirmed::FailedOver),
+            Ok(Err(_)) => Err(Unconfirmed::Stopped),
+            Err(_) => Err(Unconfirmed::Timeout),
+        }
+    }
+
+    /// Sets whether clients are served by another adapter. If so, waiting reads fail, because this adapter may never
+    /// get an answer for them.
+    pub fn set_failed_over(&self, failed_over: bool) {
+        let mut state = self.shared.state.lock();
+        state.failed_over = failed_over;
+        if failed_over {
+            state.forget_readers();
+        }
+    }
+
+    /// Everything below `applied` is visible now. Answers the reads that waited for it.
+    pub fn on_applied(&self, applied: Position) {
+        let mut ready = Vec::new();
+        {
+            let mut state = self.shared.state.lock();
+            state.applied = applied;
+            while state.due.front().is_some_and(|(tail, _)| *tail <= applied) {
+                ready.extend(state.due.pop_front().into_iter().flat_map(|(_, readers)| readers));
+            }
+            if state.behind.is_some_and(|(tail, _)| tail <= applied) {
+                state.behind =
+                    state.last_answer.filter(|answer| answer.tail > applied).map(|answer| (answer.tail, answer.at));
+            }
+        }
+        for reader in ready {
+            let _ = reader.send(());
+        }
+    }
+
+    /// The journal's last answer, if there was one.
+    pub fn last_answer(&self) -> Option<JournalAnswer> {
+        self.shared.state.lock().last_answer
+    }
+
+    /// The lag: how long this adapter has known of entries that it has yet to apply. Outages of the journal do not
+    /// count.
+    pub fn behind_for(&self) -> Option<Duration> {
+        self.shared.state.lock().behind.map(|(_, since)| since.elapsed())
+    }
+
+    /// Asks the journal whenever reads wait, and every second otherwise. Ends when `stop` is cancelled. Also ends if
+    /// the journal has become shorter, because then this adapter's state cannot be trusted.
+    pub async fn run(
+        self,
+        journal: Arc<dyn Journal>,
+        metrics: Arc<Metrics>,
+        stop: CancellationToken,
+    ) -> Result<(), Shorter> {
+        let ended = stop.run_until_cancelled(self.poll_tail(journal, &metrics)).await;
+        let mut state = self.shared.state.lock();
+        state.stopped = true;
+        state.forget_readers();
+        drop(state);
+        ended.map_or(Ok(()), Err)
+    }
+
+    async fn poll_tail(&self, journal: Arc<dyn Journal>, metrics: &Metrics) -> Shorter {
+        loop {
+            let _ = timeout(IDLE_EVERY, self.awaited()).await;
+            let applied = {
+                let state = &mut *self.shared.state.lock();
+                state.requested.append(&mut state.waiting);
+                state.applied
+            };
+            let began = Instant::now();
+            match journal.check_tail().await {
+                Ok(answer) => {
+                    if answer.tail < applied {
+                        return Shorter { tail: answer.tail, seen: applied };
+                    }
+                    let readers = std::mem::take(&mut self.shared.state.lock().requested);
+                    let served = readers.len();
+                    metrics.observe_tail_request(began.elapsed(), served);
+                    self.on_tail(answer, readers);
+                    if served > MANY_READS {
+                        sleep(REST).await;
+                    }
+                }
+                // The journal client has seen a higher tail before, whether or not this adapter has applied that far.
+                Err(Error::Shorter { tail, seen }) => return Shorter { tail, seen },
+                Err(error) => {
+                    metrics.reads_failed.add(1);
+                    tracing::debug!("no answer to CheckTail: {error}");
+                    self.shared.state.lock().requested.retain(|reader| !reader.is_closed());
+                    sleep(RETRY).await;
+                }
+            }
+        }
+    }
+
+    /// Returns once a read waits. A wake-up alone does not show that, because it may be left over from a read that is
+    /// answered. If this adapter then asked for the tail, the next read would wait for two requests, and leave
+    /// another such wake-up.
+    async fn awaited(&self) {
+        while !self.shared.state.lock().is_awaited() {
+            self.shared.wake.notified().await;
+        }
+    }
+
+    fn on_tail(&self, answer: journal_client::Tail, readers: Vec<oneshot::Sender<()>>) {
+        let mut state = self.shared.state.lock();
+        let now = Instant::now();
+        let term = state.last_answer.map_or(0, |answer| answer.term).max(answer.term);
+        // A long pause between two answers means that the journal was unreachable, or that this process was paused.
+        // Reset the lag, because nothing could be applied in that time.
+        if state.last_answer.is_some_and(|answer| now.duration_since(answer.at) > OUTAGE) {
+            state.behind = None;
+        }
+        state.last_answer = Some(JournalAnswer { tail: answer.tail, term, at: now });
+        if answer.tail > state.applied {
+            state.behind.get_or_insert((answer.tail, now));
+            if !readers.is_empty() {
+                // Drop the reads that have timed out, so that they do not pile up while apply is stalled. They are at
+                // the front, because the oldest reads time out first.
+                while state.due.front().is_some_and(|(_, readers)| readers.iter().all(oneshot::Sender::is_closed)) {
+                    state.due.pop_front();
+                }
+                state.due.push_back((answer.tail, readers));
+            }
+            return;
+        }
+        state.behind = None;
+        drop(state);
+        for reader in readers {
+            let _ = reader.send(());
+        }
+    }
+}
+
+/// The journal's tail is lower than a position that this adapter has already seen.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the journal ends at {tail}, and this adapter has seen it reach {seen}: it is not the same journal, or it lost entries"
+)]
+pub struct Shorter {
+    pub tail: Position,
+    pub seen: Position,
+}
+
+#[cfg(test)]
+mod tests {
+    use journal_client::{MemoryJournal, Tail};
+
+    use super::*;
+    use crate::proposal::Proposals;
+
+    const TIMEOUT: Duration = Duration::from_secs(7);
+
+    #[tokio::test(start_paused = true)]
+    async fn a_rising_tail_does_not_make_an_adapter_stale() {
+        let (proposer, _) = Proposals::for_tests(Arc::new(MemoryJournal::new("following")));
+        let answer = |tail| Tail { start: Position(1), tail: Position(tail), term: 1 };
+        let reads = ReadConfirmation::new(proposer, Position(1), answer(1), TIMEOUT);
+        let behind = |reads: &ReadConfirmation| reads.behind_for().unwrap_or_default();
+        for tail in 1..100 {
+            // The next tail is always reported before the last one is applied.
+            reads.on_tail(answer(tail * 10), Vec::new());
+            sleep(Duration::from_millis(100)).await;
+            reads.on_applied(Position(tail * 10 - 5));
+            assert!(behind(&reads) < Duration::from_millis(300), "{:?} after {tail}", behind(&reads));
+        }
+        sleep(Duration::from_secs(60)).await;
+        reads.on_tail(answer(2000), Vec::new());
+        assert_eq!(behind(&reads), Duration::ZERO, "there was an outage");
+        for _ in 0..6 {
+            sleep(Duration::from_secs(2)).await;
+            reads.on_tail(answer(3000), Vec::new());
+        }
+        assert_eq!(behind(&reads), Duration::from_secs(12));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_read_that_arrives_during_a_request_causes_only_one_more() {
+        let journal = Arc::new(MemoryJournal::new("reading"));
+        let (proposer, _proposals) = Proposals::for_tests(journal.clone());
+        let answer = journal.check_tail().await.unwrap();
+        let (reads, metrics) =
+            (ReadConfirmation::new(proposer, answer.tail, answer, TIMEOUT), Arc::new(Metrics::default()));
+        let mut read = std::pin::pin!(reads.confirm());
+        // Nothing waits for the read's wake-up, as during a request.
+        assert!(futures::poll!(&mut read).is_pending());
+        tokio::spawn(reads.clone().run(journal, metrics.clone(), CancellationToken::new()));
+        assert_eq!(read.await, Ok(()));
+        sleep(IDLE_EVERY / 2).await;
+        assert_eq!(metrics.tail_requests.get(), 1);
+    }
+
+    #[tokio::test]
+    async fn abandoned_reads_are_dropped_while_apply_stalls() {
+        let (proposer, _) = Proposals::for_tests(Arc::new(MemoryJournal::new("reading")));
+        let answer = Tail { start: Position(1), tail: Position(9), term: 1 };
+        let reads = ReadConfirmation::new(proposer, Position(1), answer, TIMEOUT);
+        for _ in 0..100 {
+            let (reader, gone) = oneshot::channel();
+            drop(gone);
+            reads.on_tail(answer, vec![reader]);
+        }
+        let (reader, mut waits) = oneshot::channel();
+        reads.on_tail(answer, vec![reader]);
+        assert_eq!(reads.shared.state.lock().due.len(), 1);
+        reads.on_applied(Position(9));
+        assert_eq!(waits.try_recv(), Ok(()));
+    }
+}

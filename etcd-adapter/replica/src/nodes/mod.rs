@@ -1,0 +1,260 @@
+//! Membership of the program `etcd`: keeps the journal's nodes in agreement with the members that have a node.
+//!
+//! The catalogue and the member list cannot change atomically. Yet **a node must vote only while its member is listed
+//! as a voter**, because operators count the majority by that list, and kubeadm wipes a machine as soon as it is not
+//! listed. So the order is fixed:
+//!
+//! 1. `MemberAdd` writes the record.
+//! 2. The new member adds its node as a learner ([`Nodes::enter`]), and then names it in its `Hello`.
+//! 3. The member promotes its node once the record says so ([`Nodes::follow`]).
+//! 4. `MemberRemove` removes the node from every Raft group ([`Nodes::remove`]), and then the record.
+//!
+//! A node that has a record is never added again, and the catalogue promotes no node that it does not list. So after
+//! step 4 has removed the node, step 3 cannot take effect. If step 2 names a node while step 4 runs, apply refuses
+//! the removal of the record, and the client must call again.
+//! Each step may be interrupted and repeated.
+
+mod roster;
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use etcd_state::command::{Hello, HelloNode};
+use etcd_state::mvcc::{Member, Refusal};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use journal_client::{Cluster, Error, Journal, RemoteJournal};
+use proto::{JournalId, NodeId, Position};
+use tokio::time::{Instant, sleep};
+
+use crate::apply::Fatal;
+use crate::config::{Config, OwnNode, Source};
+use crate::view::View;
+use roster::{Roster, Step};
+
+/// Pause between two steps of a change, which takes about 250 ms in all.
+const STEP_EVERY: Duration = Duration::from_millis(50);
+/// Time between two looks at the member list. A look asks no node.
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// Time between two reads of the catalogue while the member list is unchanged. These reads find the changes that an
+/// operator has made with `journal members`.
+const READ_EVERY: Duration = Duration::from_secs(10);
+/// Pause after a step that failed.
+const RETRY: Duration = Duration::from_millis(250);
+/// A step that has failed for this long is logged. Shorter failures are elections, or the changes of other members.
+const LOG_AFTER: Duration = Duration::from_secs(3);
+
+/// The nodes of the journal that an adapter runs on.
+pub struct Nodes {
+    cluster: Cluster,
+    journal: Arc<dyn Journal>,
+    endpoints: Vec<String>,
+    /// Opened at its first use, because most plain adapters never need it.
+    catalogue: OnceLock<RemoteJournal>,
+}
+
+/// Why a member's node has not left the journal.
+#[derive(Debug, thiserror::Error)]
+pub enum NotRemoved {
+    /// Nothing was changed.
+    #[error("{0}")]
+    Refused(String),
+    /// The removal may be under way.
+    #[error("the journal has not finished the removal in time")]
+    Timeout,
+}
+
+impl Nodes {
+    /// `cluster` is the client that `journal` uses.
+    pub fn new(cluster: Cluster, journal: Arc<dyn Journal>, config: &Config) -> Nodes {
+        let endpoints = match &config.source {
+            Source::Cluster(source) => source.endpoints.clone(),
+            Source::Ephemeral => Vec::new(),
+        };
+        Nodes { cluster, journal, endpoints, catalogue: OnceLock::new() }
+    }
+
+    /// Prepares the node's part of the adapter's `Hello`, and adds the node to the journal if its member is new. Fails
+    /// if the member list has no place for this node, and changes nothing then.
+    pub async fn enter(&self, own: OwnNode, config: &Config, view: &View) -> anyhow::Result<HelloNode> {
+        if view.with_state(|state| state.member_of(&config.name, Some(own.id)).is_some()) {
+            return Ok(HelloNode { id: own.id, founders: Vec::new() });
+        }
+        let url = config.peer_urls.first().context("the member has no peer URL")?;
+        let (scheme, address) = url.split_once("://").context("the peer URL has no scheme")?;
+        let mut failures = Failures::default();
+        loop {
+            let stepped = match self.roster().await {
+                Ok(roster) => {
+                    let mut node = HelloNode { id: own.id, founders: roster.founders(scheme) };
+                    match view.with_state(|state| state.member_for(&hello_of(config, &node))) {
+                        // A restore has dropped the record. Like a plain adapter, this one lists itself again.
+                        Err(Refusal::HelloNotAdded) if own.is_retiring => node.founders.push((own.id, url.clone())),
+                        Err(refusal) => return Err(Fatal::of_hello(refusal).into()),
+                        Ok(_) => {}
+                    }
+                    match roster.to_join(own.id, address) {
+                        step if step == Step::Done || own.is_retiring => return Ok(node),
+                        step => self.take(step).await.map_err(anyhow::Error::from),
+                    }
+                }
+                Err(error) => Err(error),
+            };
+            failures.pause_after(stepped).await;
+        }
+    }
+
+    /// Runs for ever, and makes the adapter's own node match its member's record.
+    pub async fn follow(self: Arc<Self>, own: OwnNode, view: View) {
+        let (mut failures, mut was_listed) = (Failures::default(), true);
+        // Any member's change counts, because a read also tells the journal's client about new nodes.
+        let look = || {
+            let of = |member: &Member| (member.node, member.learner, member.peer_urls.first().cloned());
+            view.with_state(|state| state.members().filter(|member| member.node.is_some()).map(of).collect::<Vec<_>>())
+        };
+        loop {
+            let seen = look();
+            if let Some(member) = view.with_state(|state| state.member_of("", Some(own.id)).cloned()) {
+                let roster = self.roster().await;
+                let is_listed = roster.as_ref().is_ok_and(|roster| roster.node(own.id).is_some());
+                match roster.map(|roster| roster.to_match(&member)) {
+                    Ok(Step::Done) => failures = Failures::default(),
+                    Ok(step) => {
+                        failures.pause_after(self.take(step).await.map_err(anyhow::Error::from)).await;
+                        continue;
+                    }
+                    Err(error) => {
+                        failures.pause_after(Err(error)).await;
+                        continue;
+                    }
+                }
+                if std::mem::replace(&mut was_listed, is_listed) && !is_listed && !own.is_retiring {
+                    tracing::warn!(
+                        "this member's node has left the journal: remove the member, or set ETCD_JOURNAL_ENDPOINTS"
+                    );
+                }
+            }
+            let until = Instant::now() + READ_EVERY;
+            while Instant::now() < until && look() == seen {
+                sleep(LOOK_EVERY).await;
+            }
+        }
+    }
+
+    /// Returns once the member's node, if it has one, has left every Raft group.
+    pub async fn remove(&self, member: &Member, timeout: Duration) -> Result<(), NotRemoved> {
+        // The refusal that the last attempt got.
+        let mut refusal = None::<journal_client::Refusal>;
+        let removing = async {
+            loop {
+                match self.roster().await.map(|roster| roster.to_remove(member)) {
+                    Ok(Step::Done) => return true,
+                    // A lasting refusal counts only now, because another caller may have removed the node first.
+                    Ok(Step::Ask(_)) if refusal.as_ref().is_some_and(|it| !it.reason.is_transient()) => return false,
+                    Ok(step) => {
+                        refusal = None;
+                        if let Err(Error::Refused(refused)) = self.take(step).await {
+                            refusal = Some(refused);
+                        }
+                    }
+                    Err(error) => tracing::debug!("cannot read the list of nodes: {error:#}"),
+                }
+                sleep(STEP_EVERY).await;
+            }
+        };
+        if tokio::time::timeout(timeout, removing).await == Ok(true) {
+            return Ok(());
+        }
+        Err(refusal.map_or(NotRemoved::Timeout, |refusal| NotRemoved::Refused(refusal.message)))
+    }
+
+    /// Whether the node is in every Raft group, and follows their leaders closely.
+    pub async fn has_caught_up(&self, id: NodeId) -> bool {
+        let Ok(roster) = self.roster().await else { return false };
+        let Some(node) = roster.node(id).filter(|_| !roster.is_changing) else { return false };
+        self.cluster.admin().status(&node.address).await.is_ok_and(|status| status.node_id == id.0 && status.ready)
+    }
+
+    /// Whether the nodes of all voting members answer.
+    pub async fn do_voters_answer(&self) -> bool {
+        let Ok(roster) = self.roster().await else { return false };
+        let admin = self.cluster.admin();
+        for node in roster.nodes.iter().filter(|node| node.votes && node.is_of_member) {
+            if !admin.status(&node.address).await.is_ok_and(|status| status.node_id == node.id.0) {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Returns once the node votes in every Raft group.
+    pub async fn wait_for_vote(&self, id: NodeId) {
+        let votes = |roster: Roster| !roster.is_changing && roster.node(id).is_some_and(|node| node.votes);
+        while !self.roster().await.is_ok_and(votes) {
+            sleep(STEP_EVERY).await;
+        }
+    }
+
+    async fn take(&self, step: Step) -> Result<(), Error> {
+        let Step::Ask(change) = step else { return Ok(()) };
+        self.cluster.admin().change_members(change.clone()).await?;
+        tracing::info!(?change, "changing the nodes of the journal");
+        Ok(())
+    }
+
+    /// A linearizable read of the catalogue's nodes. A stale list would not do, because a list from before a node was
+    /// added looks like one from after its removal.
+    async fn roster(&self) -> anyhow::Result<Roster> {
+        let catalogue = self.catalogue.get_or_init(|| self.cluster.journal_with_id(JournalId::SYSTEM));
+        let tail = catalogue.check_tail().await?.tail;
+        let mut addresses = self.journal.describe().await?.nodes;
+        addresses.extend_from_slice(&self.endpoints);
+        addresses.sort();
+        addresses.dedup();
+        let admin = self.cluster.admin();
+        let mut answers = FuturesUnordered::new();
+        for address in &addresses {
+            answers.push(admin.status(address));
+        }
+        while let Some(answer) = answers.next().await {
+            let Ok(status) = answer else { continue };
+            let is_current = status.group(JournalId::SYSTEM).is_some_and(|system| system.applied >= tail.0);
+            if is_current && status.follows_changes() && !status.members.is_empty() {
+                return Ok(Roster::of(&status));
+            }
+        }
+        bail!("no node with a current list of the nodes has answered")
+    }
+}
+
+/// A `Hello` that is only tried on the local state.
+fn hello_of(config: &Config, node: &HelloNode) -> Hello {
+    Hello {
+        name: config.name.clone(),
+        peer_urls: config.peer_urls.clone(),
+        client_urls: Vec::new(),
+        nonce: 0,
+        replaces: Position::NONE,
+        level: config.level,
+        node: Some(node.clone()),
+    }
+}
+
+/// Paces the steps of a change, and logs once if they keep failing.
+#[derive(Default)]
+struct Failures {
+    since: Option<Instant>,
+    is_logged: bool,
+}
+
+impl Failures {
+    async fn pause_after(&mut self, stepped: anyhow::Result<()>) {
+        let Err(error) = stepped else { return sleep(STEP_EVERY).await };
+        if self.since.get_or_insert_with(Instant::now).elapsed() >= LOG_AFTER && !self.is_logged {
+            self.is_logged = true;
+            tracing::warn!("this member's node cannot follow the member list yet: {error:#}");
+        }
+        sleep(RETRY).await;
+    }
+}

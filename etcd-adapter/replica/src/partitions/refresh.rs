@@ -1,0 +1,142 @@
+//! Keeps the table in force and the partitions' sizes up to date.
+//!
+//! A size is a sum over the partition's ranges, each of which costs two descents of the index. So the work depends on
+//! the table, and not on the number of keys. It is bounded for each tick, and for each hold of the state's lock.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use etcd_http2::memory::Claim;
+use etcd_state::command::{LEASE_BYTES, Range};
+use etcd_state::mvcc::{KeyRange, State};
+use proto::Trouble;
+
+use super::in_force::{Defaults, InForce, Origin, Partition, Partitions, Size, Source};
+use super::table::{SYSTEM, TABLE_KEY};
+use crate::view::{ReadError, View};
+
+/// Time between two looks at the table's key, and between two measurements of a table with few prefixes.
+const TICK: Duration = Duration::from_millis(100);
+/// A tick begins no further partition once it has measured this many ranges. A thousand tenants then take four ticks.
+const RANGES_PER_TICK: usize = 512;
+/// Maximum number of ranges that are measured under one hold of the state's lock, because apply waits for it.
+const RANGES_PER_STEP: usize = 32;
+
+pub struct Refresh {
+    view: View,
+    partitions: Partitions,
+    defaults: Defaults,
+    /// Ranges measured since this task last yielded.
+    ranges: usize,
+    /// The partitions that the log has reported as full.
+    full: BTreeSet<Arc<str>>,
+}
+
+impl Refresh {
+    pub fn new(view: View, partitions: Partitions, defaults: Defaults) -> Refresh {
+        Refresh { view, partitions, defaults, ranges: 0, full: BTreeSet::new() }
+    }
+
+    /// Puts the store's table in force, if it has changed. All sizes are measured first, so that no command is admitted
+    /// by a size of 0.
+    pub async fn reload(&mut self) -> Result<(), ReadError> {
+        // Taken before the read. If the table changes in between, the next call reads it again.
+        let source = source(&self.view);
+        if self.partitions.source() == source {
+            return Ok(());
+        }
+        let request = Range { key: TABLE_KEY.into(), ..Range::default() };
+        let page = self.view.range(&request, &mut Claim::unbounded()).await?;
+        let value = page.kvs.first().map(|kv| (kv.mod_revision, &kv.value[..]));
+        let earlier = self.partitions.in_force();
+        let in_force = InForce::of_store(value, source == Source::Kubernetes, self.defaults, earlier.as_deref());
+        if let Some(in_force) = &in_force {
+            if let Origin::Invalid(why) = &in_force.origin {
+                tracing::error!(trouble = %Trouble::PARTITION_TABLE, "using the built-in partitions: {why}");
+            }
+            let (partitions, tier) = (in_force.all().len(), in_force.table.tier.map(|tier| tier.name));
+            tracing::info!(partitions, tier, "a partition table is in force");
+            self.full.retain(|name| in_force.all().iter().any(|partition| partition.name == *name));
+            for partition in in_force.all() {
+                self.measure(partition).await;
+            }
+        } else if earlier.is_some() {
+            tracing::info!("partitions are turned off, so the quota limits the whole store");
+            self.full.clear();
+        }
+        self.partitions.set(source, in_force.map(Arc::new));
+        Ok(())
+    }
+
+    /// Measures the partitions in turn, for as long as the state changes.
+    pub async fn run(mut self) {
+        // `left` is the number of partitions that were not measured since the state changed.
+        let (mut next, mut left, mut seen) = (0, 0, None);
+        loop {
+            tokio::time::sleep(TICK).await;
+            // The view has recorded a failure of the store, and apply ends the process.
+            let _ = self.reload().await;
+            let Some(in_force) = self.partitions.in_force() else { continue };
+            let all = in_force.all();
+            let now = Some(self.view.with_state(|state| (state.revision(), state.logical_bytes())));
+            if std::mem::replace(&mut seen, now) != now {
+                left = all.len();
+            }
+            let mut ranges = 0;
+            while left > 0 && ranges < RANGES_PER_TICK {
+                (next, left) = ((next + 1) % all.len(), left - 1);
+                self.measure(&all[next]).await;
+                ranges += all[next].ranges.len();
+            }
+        }
+    }
+
+    async fn measure(&mut self, partition: &Partition) {
+        let mut size = Size::default();
+        if &*partition.name == SYSTEM {
+            size.bytes = self.view.with_state(lease_bytes);
+        }
+        for ranges in partition.ranges.chunks(RANGES_PER_STEP) {
+            if self.ranges >= RANGES_PER_STEP {
+                self.ranges = 0;
+                tokio::task::yield_now().await;
+            }
+            self.view.with_state(|state| add(&mut size, state, ranges));
+            self.ranges += ranges.len();
+        }
+        partition.set_size(size);
+        let (name, bytes, quota) = (&*partition.name, size.bytes, partition.quota.unwrap_or(u64::MAX));
+        if bytes >= quota && self.full.insert(partition.name.clone()) {
+            tracing::warn!(
+                trouble = %Trouble::PARTITION_FULL,
+                partition = name,
+                bytes,
+                quota,
+                "a partition is full, refusing to create keys in it"
+            );
+        } else if bytes < quota / 10 * 9 && self.full.remove(name) {
+            // Only well below the quota, because a flooded partition crosses its quota at each step of forgetting.
+            tracing::info!(partition = name, bytes, quota, "a partition has space again");
+        }
+    }
+}
+
+/// What decides the table at the published revision.
+pub fn source(view: &View) -> Source {
+    let revision = view.revision();
+    view.with_state(|state| Source::at(state, revision))
+}
+
+pub(super) fn add(size: &mut Size, state: &State, ranges: &[KeyRange]) {
+    for live in ranges.iter().map(|range| state.index().live_in(range)) {
+        size.bytes += live.logical_bytes;
+        size.keys += live.keys;
+    }
+    size.revision = state.revision();
+}
+
+/// Leases have no key, so they count for `system`.
+pub(super) fn lease_bytes(state: &State) -> u64 {
+    LEASE_BYTES * state.leases().len() as u64
+}

@@ -1,0 +1,257 @@
+//! The replica's periodic tasks: they expire leases, compact, raise the feature level, raise and disarm the NOSPACE
+//! alarm, and log when the journal does not answer.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use journal_client::Journal;
+use journal_service::level::Support;
+use proto::Trouble;
+use tokio::time::Instant;
+
+use super::Replica;
+use crate::auto_compaction::Schedule;
+use crate::config::AutoCompaction;
+use crate::env::Drive;
+use crate::lease_clock::{self, LEADER_ENTRY_EVERY};
+use etcd_state::command::{AlarmAction, AlarmKind, Command};
+
+/// Time between two attempts to take over the leadership from a silent adapter.
+const LEAD_AGAIN: Duration = Duration::from_secs(1);
+/// Time between two trims of an ephemeral journal.
+pub const TRIM_TICK: Duration = Duration::from_secs(1);
+/// Time between two checks whether an automatic compaction is due.
+const COMPACTION_TICK: Duration = Duration::from_secs(1);
+/// Time between two checks whether the feature level can be raised.
+const LEVEL_TICK: Duration = Duration::from_secs(1);
+/// Time between two checks whether the NOSPACE alarm can be disarmed.
+const DISARM_TICK: Duration = Duration::from_secs(1);
+/// Time between two checks whether the journal answers.
+const JOURNAL_TICK: Duration = Duration::from_secs(1);
+/// Time between two measurements of the store's free disk space.
+const STORE_SPACE_TICK: Duration = Duration::from_secs(1);
+/// Measurements for which a store on a shared disk must lack both space and a standby adapter before it raises the
+/// NOSPACE alarm. The supervisor needs some seconds to find a standby adapter after a start or an election.
+const STANDBY_CHECKS: u32 = 10;
+
+/// Proposes the commands of the lease clock, such as lease expiries, and takes over the leadership from a leader that
+/// has become silent.
+pub async fn run_lease_clock(replica: Arc<Replica>) {
+    let mut ticks = tokio::time::interval(lease_clock::TICK);
+    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut may_lead_from = Instant::now();
+    loop {
+        ticks.tick().await;
+        let (leader, term, is_alone) =
+            replica.view.with_state(|state| (state.leading_producer(), state.term(), state.producers().len() < 2));
+        let (now, last_entry) = (Instant::now(), replica.proposer.last_applied());
+        let leads = replica.proposer.producer() == Some(leader);
+        let due = replica.leases.lock().tick(now, last_entry, (!leads).then_some(leader));
+        due.proposals.into_iter().for_each(|command| replica.proposer.submit(command));
+        if due.leader_is_silent
+            && now >= may_lead_from
+            && !replica.is_learner()
+            && let Some(target) = replica.member_id.get().copied()
+        {
+            tracing::info!(term, "the leading adapter is silent, taking over the leadership");
+            replica.proposer.submit(Command::MoveLeader { target, term });
+            may_lead_from = now + LEAD_AGAIN;
+        }
+        // Send a status report if the lease clock needs an entry. An idle leader also sends one, because the other
+        // adapters would take over the leadership if it stayed silent.
+        let is_quiet = last_entry.is_some_and(|sent| now.duration_since(sent) >= LEADER_ENTRY_EVERY);
+        if due.needs_entry || (leads && !is_alone && is_quiet) {
+            drop(replica.proposer.report());
+        }
+    }
+}
+
+/// Trims an ephemeral journal up to the applied position. Such a journal exists only in this process, so no adapter
+/// will read the applied entries again.
+pub async fn trim_applied(replica: Arc<Replica>, journal: Arc<dyn Journal>) {
+    loop {
+        tokio::time::sleep(TRIM_TICK).await;
+        let _ = journal.trim(replica.view.applied()).await;
+    }
+}
+
+/// Automatic compaction. Only the adapter that leads proposes it.
+pub async fn auto_compact(replica: Arc<Replica>) {
+    if replica.config.compaction == AutoCompaction::Off {
+        return;
+    }
+    let mut schedule = Schedule::new(replica.config.compaction, Instant::now());
+    loop {
+        tokio::time::sleep(COMPACTION_TICK).await;
+        let Some(revision) = schedule.due(Instant::now(), replica.view.revision()) else { continue };
+        if replica.leads() && revision > replica.view.compact_revision().max(0) {
+            tracing::info!(revision, "starting an automatic compaction");
+            let _ = replica.proposer.propose_here(Command::Compact { revision }).await;
+        }
+    }
+}
+
+/// Raises the feature level once all members have supported a higher one for a day. Only the adapter that leads
+/// proposes it.
+pub async fn raise_level(replica: Arc<Replica>) {
+    let mut support = Support::default();
+    loop {
+        tokio::time::sleep(LEVEL_TICK).await;
+        let (in_force, common) = replica.view.with_state(|state| (state.level(), state.common_level()));
+        // Without the journal, the state does not show which members are down.
+        let due = support.check(common.filter(|_| replica.has_leader()), Instant::now(), replica.config.level_wait);
+        if let Some(level) = due.filter(|level| *level > in_force && replica.leads()) {
+            tracing::info!(level, "raising the feature level, because all adapters have supported it for a day");
+            replica.proposer.submit(Command::RaiseLevel { level });
+        }
+    }
+}
+
+/// Disarms the NOSPACE alarms once there is disk space again, if the operator has enabled automatic disarming.
+pub async fn auto_disarm(replica: Arc<Replica>) {
+    if !replica.config.auto_disarm {
+        return;
+    }
+    let quota = replica.config.limits.quota_bytes.unwrap_or(u64::MAX);
+    loop {
+        tokio::time::sleep(DISARM_TICK).await;
+        // Disarm only if the data takes at most 90% of the quota and the disk has its reserve of free space, so that
+        // the next write does not raise the alarm again. With partitions no quota raises the alarm.
+        let is_near_quota = replica.partitions.in_force().is_none() && replica.view.logical_bytes() > quota / 10 * 9;
+        if is_near_quota || replica.is_below_reserve() {
+            continue;
+        }
+        // Only the adapter that raised an alarm knows whether its own disk has space again. So leave the alarms of
+        // other live adapters to them, and disarm only this member's alarms and those of members without a live
+        // adapter.
+        let raised: Vec<_> = replica.view.with_state(|state| {
+            let lives = |id: u64| state.member(id).is_some_and(|member| member.producer.is_some());
+            let is_ours = |id: u64| replica.member_id.get() == Some(&id) || !lives(id);
+            state.alarms().filter(|alarm| alarm.kind == AlarmKind::NoSpace && is_ours(alarm.member)).collect()
+        });
+        for alarm in raised {
+            tracing::info!("enough space is free again, disarming the NOSPACE alarm");
+            let (action, member, kind) = (AlarmAction::Deactivate, alarm.member, alarm.kind);
+            replica.proposer.submit(Command::Alarm { action, member, kind });
+        }
+    }
+}
+
+/// Logs when the journal stops answering, and when it answers again. A failover of the journal is too short to be
+/// logged.
+pub async fn watch_journal(replica: Arc<Replica>) {
+    let (mut answered, mut lost) = (false, false);
+    loop {
+        tokio::time::sleep(JOURNAL_TICK).await;
+        let answers = replica.has_leader();
+        if answered && !answers {
+            tracing::error!(
+                trouble = %Trouble::NO_JOURNAL,
+                "the journal does not answer: writes and linearizable reads wait"
+            );
+            lost = true;
+        } else if answers && std::mem::take(&mut lost) {
+            tracing::info!("the journal answers again");
+        }
+        answered = answers;
+    }
+}
+
+/// Flushes the store when the journal is lost, because the store may then be the only copy of the last writes.
+pub async fn flush_without_journal(replica: Arc<Replica>, drive: Drive) {
+    let mut flushed = None;
+    loop {
+        tokio::time::sleep(JOURNAL_TICK / 2).await;
+        let applied = Some(replica.view.applied());
+        if replica.has_lost_journal() && applied != flushed {
+            replica.flush(drive).await;
+            flushed = applied;
+        }
+    }
+}
+
+/// Watches the store's free disk space, and raises the NOSPACE alarm early enough that deletes and compactions still
+/// have space to run.
+pub async fn watch_store_space(replica: Arc<Replica>) {
+    let Some(store_space) = &replica.store_space else { return };
+    let (mut ballast, mut standby) = (false, StandbyChecks::default());
+    loop {
+        if !ballast {
+            ballast = store_space.keep_ballast().unwrap_or_else(|error| {
+                tracing::warn!("cannot create the ballast file that reserves disk space: {error}");
+                true
+            });
+        }
+        let was_below_reserve = store_space.is_below_reserve();
+        match store_space.refresh() {
+            Ok(true) => {
+                if !was_below_reserve {
+                    tracing::error!(
+                        trouble = %Trouble::NO_SPACE,
+                        "free disk space is below the reserve, refusing writes"
+                    );
+                }
+                if replica.snapshots.revoke_oldest() {
+                    tracing::warn!("closed the oldest snapshot, because it kept the store from dropping old rows");
+                }
+                // Raise the alarm now if the store has no compacted rows left to delete. Otherwise the deletion will
+                // soon free space, so raise the alarm only once half of the reserve is used.
+                let is_lasting = replica.view.is_swept() || store_space.falls_short(2).unwrap_or(true);
+                standby.count(replica.fails_over_for_space());
+                if is_lasting && (!replica.config.shares_disk || standby.is_missing()) {
+                    replica.raise_no_space();
+                }
+            }
+            Ok(false) if was_below_reserve => {
+                standby = StandbyChecks::default();
+                tracing::info!("enough disk space is free again, the NOSPACE alarm can be disarmed")
+            }
+            Ok(false) => {}
+            Err(error) => tracing::warn!("cannot measure the free disk space: {error}"),
+        }
+        tokio::time::sleep(STORE_SPACE_TICK).await;
+    }
+}
+
+/// Counts whether a store that lacks space has a standby adapter.
+///
+/// Two adapters that both lack space can take each other for a standby: both become unready, so both lose their standby
+/// and become ready again. So only a standby that stays resets the count.
+#[derive(Default)]
+struct StandbyChecks {
+    without: u32,
+    /// Consecutive checks that found a standby.
+    with: u32,
+}
+
+impl StandbyChecks {
+    fn count(&mut self, has_standby: bool) {
+        self.with = if has_standby { self.with.saturating_add(1) } else { 0 };
+        self.without = self.without.saturating_add(u32::from(!has_standby));
+        if self.with > STANDBY_CHECKS {
+            self.without = 0;
+        }
+    }
+
+    fn is_missing(&self) -> bool {
+        self.with == 0 && self.without > STANDBY_CHECKS
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_standby_that_comes_and_goes_does_not_prevent_the_alarm() {
+        let is_ever_missing = |has_standby: fn(u32) -> bool| {
+            let mut standby = StandbyChecks::default();
+            (0..1000).any(|check| {
+                standby.count(has_standby(check));
+                standby.is_missing()
+            })
+        };
+        assert!(is_ever_missing(|check| check % 2 == 0));
+        assert!(!is_ever_missing(|check| check % 60 > 5), "an election now and then is no reason for the alarm");
+    }
+}

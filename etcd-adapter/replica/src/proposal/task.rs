@@ -1,0 +1,719 @@
+//! The task that sends this adapter's entries: its `Hello`, batches of commands, and status reports. When an append
+//! stream breaks, the task resends the unresolved entries (sent, but not seen applied), or gives them up if they are
+//! too old.
+
+use std::collections::VecDeque;
+use std::future::{Future, poll_fn};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use journal_client::{AppendError, Appender, Entry, Journal, Reason, Ticket};
+use proto::{Position, Trouble};
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
+use tokio_util::sync::CancellationToken;
+
+use super::outbox::{Action, Outbox, PendingCommand, SentEntry, Waiter};
+use super::queues::Queues;
+use super::users::Users;
+use super::{
+    Inbox, ProposeError, Proposer, QUEUED_BYTES_MAX, REQUEST_MEMORY_PER_QUEUES, Shared, WAITING_BYTES_MAX, is_urgent,
+};
+use crate::metrics::Metrics;
+use crate::name::Identity;
+use etcd_state::command::{self, EntryBody, Hello, HelloNode, StatusReport};
+
+/// Maximum bytes of commands in one entry (a batch), or less if the journal has a lower limit on entries. A single
+/// command may be larger.
+pub(super) const BATCH_BYTES_MAX: usize = 256 << 10;
+/// Bytes that an entry holds beside its commands, at most.
+const ENVELOPE_BYTES_MAX: usize = 4 << 10;
+/// The feature level written into each entry of commands. It is enough for every command that this program knows.
+const COMMANDS_LEVEL: u32 = 1;
+/// Entries under way at once: one that the nodes are syncing, and one in transit to them. More would make batches
+/// smaller, and each batch costs work on every node.
+const IN_FLIGHT_MAX: usize = 2;
+/// Limits the entries whose append is unanswered. They include applied ones, which no longer count as under way.
+const UNANSWERED_MAX: usize = 16;
+/// Interval between two status reports.
+const REPORT_EVERY: Duration = Duration::from_secs(1);
+/// Shortest and longest pause between attempts to reach a leader (exponential backoff).
+const RETRY_MIN: Duration = Duration::from_millis(20);
+const RETRY_MAX: Duration = Duration::from_millis(500);
+/// Time for which ordinary commands are refused after the journal reported a lack of space, unless the journal's leader
+/// changes first ([`Proposer::on_new_leader`]).
+const OUT_OF_SPACE_FOR: Duration = Duration::from_secs(1);
+/// Shortest interval between two log lines about a lack of space. The lines are limited because the lack may last for
+/// days.
+const OUT_OF_SPACE_LOG_EVERY: Duration = Duration::from_secs(60);
+
+/// The description of an adapter in its `Hello`.
+#[derive(Debug, Clone)]
+pub struct SelfDescription {
+    pub name: String,
+    pub identity: Identity,
+    pub node: Option<HelloNode>,
+    pub peer_urls: Vec<String>,
+    pub client_urls: Vec<String>,
+}
+
+/// An append under way: its sequence number (0 for a `Hello`), whether this is the entry's first attempt (always false
+/// for a `Hello`), when it was sent, and the ticket, which resolves to its outcome.
+type InFlight = (u64, bool, Instant, Ticket);
+type StatusReports = Box<dyn Fn() -> StatusReport + Send + Sync>;
+type Nonces = Box<dyn FnMut() -> u64 + Send + Sync>;
+
+/// The state of the task that [`Proposals::run`] runs.
+pub struct Proposals {
+    shared: Arc<Shared>,
+    journal: Arc<dyn Journal>,
+    description: SelfDescription,
+    status_report: StatusReports,
+    nonce: Nonces,
+    metrics: Arc<Metrics>,
+    hello: Option<Entry>,
+    batch_bytes_max: usize,
+    /// Whether the journal has acknowledged an entry on the present append stream.
+    acknowledged: bool,
+    /// When a lack of space was last logged.
+    out_of_space_logged: Option<Instant>,
+}
+
+/// Why the task ended by itself.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum EndReason {
+    #[error("another process has this adapter's name: each needs its own --name")]
+    Replaced,
+    #[error("this adapter's entry {seq} at position {position} was skipped, although no earlier one is missing")]
+    Contradiction { seq: u64, position: Position },
+}
+
+/// Why a stream ended, and what must happen next.
+enum Break {
+    /// Send the unresolved entries again on another stream.
+    Stream,
+    /// The journal refused an entry for lack of space.
+    OutOfSpace,
+    /// Send a new `Hello` first.
+    NeedsHello,
+    Fatal(EndReason),
+}
+
+impl Proposals {
+    /// `current` is the producer that the store has for this name. `status_report` makes a status report, and `nonce`
+    /// draws a random number. `request_memory_bytes` is the memory for all requests of clients.
+    pub fn new(
+        journal: Arc<dyn Journal>,
+        description: SelfDescription,
+        current: Position,
+        timeout: Duration,
+        request_memory_bytes: usize,
+        status_report: impl Fn() -> StatusReport + Send + Sync + 'static,
+        nonce: impl FnMut() -> u64 + Send + Sync + 'static,
+    ) -> (Proposer, Proposals) {
+        let wake = Arc::new(tokio::sync::Notify::new());
+        let queued_bytes_max = QUEUED_BYTES_MAX.min(request_memory_bytes / REQUEST_MEMORY_PER_QUEUES);
+        let shared = Arc::new(Shared {
+            inbox: parking_lot::Mutex::new(Inbox { report_due: true, ..Inbox::default() }),
+            outbox: parking_lot::Mutex::new(Outbox::new(current, description.identity)),
+            partitions: Queues::new(queued_bytes_max, wake.clone()),
+            wake,
+            budget: Arc::new(Semaphore::new(WAITING_BYTES_MAX)),
+            queue: Semaphore::new(QUEUED_BYTES_MAX),
+            users: Users::new(queued_bytes_max / 2),
+            command_bytes_max: AtomicUsize::new(usize::MAX),
+            timeout,
+        });
+        let proposals = Proposals {
+            shared: shared.clone(),
+            journal,
+            description,
+            status_report: Box::new(status_report),
+            nonce: Box::new(nonce),
+            metrics: Arc::default(),
+            hello: None,
+            batch_bytes_max: BATCH_BYTES_MAX,
+            acknowledged: false,
+            out_of_space_logged: None,
+        };
+        (Proposer { shared }, proposals)
+    }
+
+    /// The proposals of an adapter `a` that has never sent an entry, with nonces from 1 on.
+    #[cfg(test)]
+    pub(crate) fn for_tests(journal: Arc<dyn Journal>) -> (Proposer, Proposals) {
+        let identity = Identity::default();
+        let description =
+            SelfDescription { name: "a".into(), identity, node: None, peer_urls: Vec::new(), client_urls: Vec::new() };
+        let status_report = || StatusReport {
+            applied: Position(1),
+            hash: 0,
+            revision: 1,
+            time_ms: 0,
+            flushed: Position(1),
+            level: 1,
+            ready: true,
+            listens: false,
+        };
+        let mut nonces = 0;
+        let nonce = move || {
+            nonces += 1;
+            nonces
+        };
+        Proposals::new(journal, description, Position::NONE, Duration::from_secs(7), 1 << 30, status_report, nonce)
+    }
+
+    /// Limits batches and commands to what an entry of the journal can hold, because an entry that the journal never
+    /// takes would be sent again for ever.
+    pub fn fit_into(&mut self, entry_bytes_max: u64) {
+        let bytes_max = usize::try_from(entry_bytes_max).unwrap_or(usize::MAX).saturating_sub(ENVELOPE_BYTES_MAX);
+        self.batch_bytes_max = self.batch_bytes_max.min(bytes_max);
+        self.shared.command_bytes_max.store(bytes_max, Ordering::Relaxed);
+    }
+
+    /// Lowers the size limits, so that later entries are shorter than the entry `seq`, whether that entry holds one
+    /// command or many.
+    fn fit_below(&mut self, seq: u64) {
+        let outbox = self.shared.outbox.lock();
+        let length = outbox.unresolved.iter().find(|sent| sent.seq == seq).map(|sent| sent.entry.payload.len());
+        drop(outbox);
+        if let Some(length) = length {
+            self.batch_bytes_max = self.batch_bytes_max.min(length / 2);
+            self.fit_into(length as u64 - 1);
+        }
+    }
+
+    /// Records measurements in `metrics`.
+    pub fn measured_by(mut self, metrics: Arc<Metrics>) -> Proposals {
+        self.metrics = metrics;
+        self
+    }
+
+    /// Sends entries until `stop` is cancelled, or until this process must not send any more.
+    pub async fn run(mut self, stop: CancellationToken) -> Result<(), EndReason> {
+        let ended = stop.clone().run_until_cancelled(self.run_stream()).await;
+        Proposer { shared: self.shared }.stop();
+        match ended {
+            Some(ended) => Err(ended),
+            None => Ok(()),
+        }
+    }
+
+    async fn run_stream(&mut self) -> EndReason {
+        let mut pause = RETRY_MIN;
+        loop {
+            let appender = match self.journal.appender().await {
+                Ok(appender) => appender,
+                Err(error) => {
+                    tracing::debug!("no append stream: {error}");
+                    self.forget_unwanted();
+                    sleep(pause).await;
+                    pause = (pause * 2).min(RETRY_MAX);
+                    continue;
+                }
+            };
+            self.acknowledged = false;
+            match self.on_stream(appender).await {
+                Break::Fatal(ended) => return ended,
+                Break::NeedsHello => self.prepare_hello(),
+                Break::OutOfSpace => {
+                    {
+                        let (mut inbox, now) = (self.shared.inbox.lock(), Instant::now());
+                        (inbox.out_of_space, inbox.out_of_space_until) = (Some(now), Some(now + OUT_OF_SPACE_FOR));
+                    }
+                    // The refused entry is not in the journal, but its sequence number is spent. Apply skips all
+                    // entries after such a gap in a producer's numbers. So begin a new producer, to let urgent commands
+                    // such as deletes take effect.
+                    self.prepare_hello();
+                }
+                Break::Stream => {}
+            }
+            self.drop_readers();
+            // Reset the backoff if the stream acknowledged an entry. The journal worked until this failure, so a prompt
+            // retry may succeed.
+            pause = if self.acknowledged { RETRY_MIN } else { (pause * 2).min(RETRY_MAX) };
+            sleep(pause).await;
+        }
+    }
+
+    /// Sends entries on one append stream until it ends.
+    async fn on_stream(&mut self, appender: Box<dyn Appender>) -> Break {
+        if self.needs_hello() {
+            self.prepare_hello();
+        }
+        let mut tickets: VecDeque<InFlight> = VecDeque::new();
+        match &self.hello {
+            Some(hello) => self.send(&*appender, &mut tickets, vec![(0, false, hello.clone())]).await,
+            None => {
+                let again: Vec<_> = {
+                    let mut outbox = self.shared.outbox.lock();
+                    outbox.unresolved.iter_mut().for_each(|sent| sent.readers.clear());
+                    outbox.unresolved.iter().map(|sent| (sent.seq, false, sent.entry.clone())).collect()
+                };
+                if !again.is_empty() {
+                    tracing::info!(entries = again.len(), "resending the unresolved entries of a broken stream");
+                    self.send(&*appender, &mut tickets, again).await;
+                }
+            }
+        }
+        let mut status_reports = interval(REPORT_EVERY);
+        status_reports.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let shared = self.shared.clone();
+        loop {
+            let woken = shared.wake.notified();
+            if let Some(end) = self.take_action() {
+                return end;
+            }
+            if self.has_room(&tickets)
+                && self.hello.is_none()
+                && let Some((seq, entry)) = self.next_entry()
+            {
+                self.send(&*appender, &mut tickets, vec![(seq, true, entry)]).await;
+                continue;
+            }
+            tokio::select! {
+                biased;
+                (seq, first, sent, outcome) = next_ticket(&mut tickets) => {
+                    self.metrics.appends_failed.add(u64::from(outcome.is_err()));
+                    match outcome {
+                        Ok(position) => {
+                            self.acknowledged = true;
+                            self.metrics.append.observe(sent.elapsed());
+                            if first
+                                && let Action::Contradiction { .. } = self.shared.outbox.lock().acknowledge(seq, position)
+                            {
+                                return Break::Fatal(EndReason::Contradiction { seq, position });
+                            }
+                        }
+                        Err(AppendError::Rejected(refusal)) if matches!(refusal.reason, Reason::OutOfSpace | Reason::Quota) => {
+                            if self.out_of_space_logged.is_none_or(|logged| logged.elapsed() >= OUT_OF_SPACE_LOG_EVERY) {
+                                self.out_of_space_logged = Some(Instant::now());
+                                tracing::warn!(
+                                    trouble = %Trouble::NO_SPACE,
+                                    "the journal is out of space, refusing writes: {refusal}"
+                                );
+                            }
+                            return Break::OutOfSpace;
+                        }
+                        Err(AppendError::Rejected(refusal)) if refusal.reason == Reason::TooLarge => {
+                            tracing::warn!("the journal's leader has a lower entry-max than other nodes: {refusal}");
+                            self.fit_below(seq);
+                            return Break::NeedsHello;
+                        }
+                        Err(error) => {
+                            tracing::info!("an append stream ended: {error}");
+                            self.metrics.disconnected.add(1);
+                            return Break::Stream;
+                        }
+                    }
+                }
+                _ = status_reports.tick() => {
+                    self.shared.inbox.lock().report_due = true;
+                    self.forget_unwanted();
+                }
+                () = woken => {}
+            }
+        }
+    }
+
+    /// Whether another entry may be sent. An entry that came from a near follower is applied one round trip before the
+    /// leader's answer arrives, and frees its place then.
+    fn has_room(&self, tickets: &VecDeque<InFlight>) -> bool {
+        let is_one_applied = || self.shared.outbox.lock().unresolved.len() < IN_FLIGHT_MAX;
+        tickets.len() < IN_FLIGHT_MAX || (tickets.len() < UNANSWERED_MAX && is_one_applied())
+    }
+
+    async fn send(&self, appender: &dyn Appender, tickets: &mut VecDeque<InFlight>, entries: Vec<(u64, bool, Entry)>) {
+        let marks: Vec<_> = entries.iter().map(|(seq, first, _)| (*seq, *first)).collect();
+        let began = Instant::now();
+        let sent = appender.append(entries.into_iter().map(|(_, _, entry)| entry).collect()).await;
+        tickets.extend(marks.into_iter().zip(sent).map(|((seq, first), ticket)| (seq, first, began, ticket)));
+    }
+
+    /// Acts on the applier's reports.
+    fn take_action(&mut self) -> Option<Break> {
+        let action = self.shared.inbox.lock().action.take()?;
+        match action {
+            Action::None => None,
+            Action::Replaced => Some(Break::Fatal(EndReason::Replaced)),
+            Action::Contradiction { seq, position } => Some(Break::Fatal(EndReason::Contradiction { seq, position })),
+            Action::NeedsHello => Some(Break::NeedsHello),
+            Action::Started => {
+                self.hello = None;
+                self.shared.inbox.lock().report_due = true;
+                self.propose_again();
+                None
+            }
+        }
+    }
+
+    /// Whether a new stream must begin with a `Hello`. It must if this adapter has no producer. It also must if an
+    /// unresolved entry is older than the request timeout: that entry's callers have given up, so it must not be
+    /// resent, and only a new producer can continue without it.
+    fn needs_hello(&self) -> bool {
+        if self.hello.is_some() {
+            return false;
+        }
+        let (stopped, leaving) = {
+            let inbox = self.shared.inbox.lock();
+            (inbox.stopped, inbox.leaving)
+        };
+        if leaving {
+            return false;
+        }
+        let outbox = self.shared.outbox.lock();
+        // Ignore the age of the entries once apply has stopped for good, because this adapter would never see a new
+        // `Hello` applied.
+        let oldest = outbox.unresolved.front().filter(|_| !stopped).map(|sent| sent.first_sent);
+        outbox.producer().is_none() || oldest.is_some_and(|oldest| oldest.elapsed() > self.shared.timeout)
+    }
+
+    /// Makes a new `Hello`, unless an earlier one still awaits its outcome.
+    fn prepare_hello(&mut self) {
+        let mut outbox = self.shared.outbox.lock();
+        if self.hello.is_some() && outbox.pending_hello().is_some() {
+            return;
+        }
+        let nonce = self.description.identity.nonce((self.nonce)());
+        let hello = Hello {
+            name: self.description.name.clone(),
+            peer_urls: self.description.peer_urls.clone(),
+            client_urls: self.description.client_urls.clone(),
+            nonce,
+            replaces: outbox.current(),
+            level: command::LEVEL,
+            node: self.description.node.clone(),
+        };
+        tracing::info!(replaces = %hello.replaces, "sending Hello to begin a producer");
+        self.hello = Some(Entry::urgent(command::encode(&EntryBody::hello(hello))));
+        outbox.begin_hello(nonce);
+    }
+
+    /// Queues the commands of the unresolved entries again. Called once this process's new `Hello` is applied, when it
+    /// is certain that those entries will never take effect. The commands keep their order, and come before commands
+    /// that were never sent. Commands that are too large, or for which the journal has no space, are refused.
+    fn propose_again(&self) {
+        let unapplied = self.shared.outbox.lock().take_unresolved();
+        let mut inbox = self.shared.inbox.lock();
+        let out_of_space = inbox.out_of_space_until.is_some_and(|until| until > Instant::now());
+        let waiting = std::mem::take(&mut inbox.waiting);
+        for pending in unapplied.into_iter().flat_map(|sent| sent.commands).chain(waiting) {
+            // The caller of a dropped command gets `Timeout` or `Stopped`.
+            if !pending.wanted() || inbox.stopped {
+                continue;
+            }
+            let refusal = if inbox.failed_over && matches!(pending.waiter, Waiter::WaitsUntil(..)) {
+                Some(ProposeError::FailedOver)
+            } else if self.shared.fits(&pending.command, pending.caller.as_ref(), pending.bytes) {
+                (out_of_space && !is_urgent(&pending.command)).then_some(ProposeError::OutOfSpace)
+            } else {
+                Some(ProposeError::TooLarge)
+            };
+            match (refusal, pending.waiter) {
+                (Some(why), Waiter::WaitsUntil(_, answer) | Waiter::StaysUntil(_, answer)) => {
+                    let _ = answer.send(Err(why));
+                }
+                (_, waiter) => inbox.waiting.push_back(PendingCommand { waiter, ..pending }),
+            }
+        }
+    }
+
+    /// Moves the commands whose partitions have their turn to those that wait to be sent.
+    fn admit_queued(&self, inbox: &mut Inbox) {
+        for (pending, permit) in self.shared.partitions.admit() {
+            // The journal would refuse the command, and with it the urgent commands in the same entry.
+            if inbox.lacks_space_for(&pending.command) {
+                if let Waiter::WaitsUntil(_, answer) = pending.waiter {
+                    let _ = answer.send(Err(ProposeError::OutOfSpace));
+                }
+            } else {
+                inbox.waiting.push_back(PendingCommand { share_permit: Some(permit), ..pending });
+            }
+        }
+    }
+
+    /// Packs waiting commands into the next entry. Returns `None` if there is nothing to send.
+    fn next_entry(&mut self) -> Option<(u64, Entry)> {
+        let mut outbox = self.shared.outbox.lock();
+        let producer = outbox.ready_producer()?;
+        let (batch, readers, reports) = {
+            let mut inbox = self.shared.inbox.lock();
+            self.admit_queued(&mut inbox);
+            // Sent commands stay in the outbox until they are applied, even if their callers give up. While the outbox
+            // is full, only status reports are sent.
+            let batch = if outbox.bytes() >= WAITING_BYTES_MAX || inbox.stopped {
+                Vec::new()
+            } else {
+                take_batch(&mut inbox.waiting, self.batch_bytes_max)
+            };
+            if batch.is_empty() && !inbox.report_due {
+                return None;
+            }
+            (batch, std::mem::take(&mut inbox.readers), std::mem::take(&mut inbox.report_due))
+        };
+        let seq = outbox.number();
+        let status_report = reports.then(|| (self.status_report)());
+        let urgent = batch.iter().all(|pending| is_urgent(&pending.command));
+        // The commands are moved into the body and back out of it, so that nothing is copied.
+        let (commands, callers) = (Vec::with_capacity(batch.len()), Vec::with_capacity(batch.len()));
+        let mut body = EntryBody { producer, seq, level: COMMANDS_LEVEL, status_report, commands, callers };
+        let mut waiters = Vec::with_capacity(batch.len());
+        for PendingCommand { command, caller, bytes, waiter, user_permit, share_permit } in batch {
+            body.commands.push(command);
+            body.callers.push(caller);
+            waiters.push((bytes, waiter, user_permit, share_permit));
+        }
+        let payload = command::encode(&body);
+        let batch = body.commands.into_iter().zip(body.callers).zip(waiters);
+        let batch = batch
+            .map(|((command, caller), (bytes, waiter, user_permit, share_permit))| PendingCommand {
+                command,
+                caller,
+                bytes,
+                waiter,
+                user_permit,
+                share_permit,
+            })
+            .collect();
+        let entry = if urgent { Entry::urgent(payload) } else { Entry::new(payload) };
+        let first_sent = Instant::now();
+        outbox.push(SentEntry { seq, entry: entry.clone(), commands: batch, readers, first_sent });
+        Some((seq, entry))
+    }
+
+    /// Drops waiting commands and reads whose callers are gone, so that they do not gather while the journal is
+    /// unreachable.
+    fn forget_unwanted(&self) {
+        let mut inbox = self.shared.inbox.lock();
+        inbox.waiting.retain(PendingCommand::wanted);
+        inbox.readers.retain(|reader| !reader.is_closed());
+    }
+
+    /// Drops the reads that wait for an entry to confirm them, because the stream has ended, and only an entry's first
+    /// attempt confirms reads. Each read then asks the journal for its tail instead.
+    fn drop_readers(&self) {
+        self.shared.inbox.lock().readers.clear();
+        self.shared.outbox.lock().unresolved.iter_mut().for_each(|sent| sent.readers.clear());
+    }
+}
+
+/// Takes as many of the commands that are still wanted as fit into one entry.
+fn take_batch(waiting: &mut VecDeque<PendingCommand>, bytes_max: usize) -> Vec<PendingCommand> {
+    let mut batch: Vec<PendingCommand> = Vec::new();
+    let mut bytes = 0;
+    while let Some(pending) = waiting.front() {
+        let fits = batch.is_empty() || bytes + pending.bytes <= bytes_max;
+        if pending.wanted() && !fits {
+            break;
+        }
+        let pending = waiting.pop_front().expect("it is at the front");
+        if pending.wanted() {
+            bytes += pending.bytes;
+            batch.push(pending);
+        }
+    }
+    batch
+}
+
+/// The next outcome of an append on the stream. Never returns if none is under way.
+async fn next_ticket(tickets: &mut VecDeque<InFlight>) -> (u64, bool, Instant, Result<Position, AppendError>) {
+    let outcome = poll_fn(|context| match tickets.front_mut() {
+        Some((_, _, _, ticket)) => Pin::new(ticket).poll(context),
+        None => std::task::Poll::Pending,
+    })
+    .await;
+    let (seq, first, sent, _) = tickets.pop_front().expect("the front ticket has just resolved");
+    (seq, first, sent, outcome)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Poll;
+
+    use futures::StreamExt;
+    use journal_client::MemoryJournal;
+
+    use super::*;
+    use crate::proposal::{AppliedEntry, SUBMIT_TIMEOUT};
+    use etcd_state::command::{Command, Compare, CompareResult, CompareTarget, Op, Put, Txn};
+
+    fn alone() -> (Proposer, Proposals) {
+        Proposals::for_tests(Arc::new(MemoryJournal::new("saying")))
+    }
+
+    /// A proposer whose `Hello` was applied at position 1.
+    fn started() -> (Proposer, Proposals) {
+        let (proposer, mut proposals) = alone();
+        proposals.shared.outbox.lock().begin_hello(1);
+        proposer.on_applied(vec![AppliedEntry::Started { nonce: 1, position: Position(1) }]);
+        assert!(proposals.take_action().is_none());
+        (proposer, proposals)
+    }
+
+    /// If the expiry were kept, it would be sent right after an outage, and would end the lease before a waiting
+    /// renewal arrives.
+    #[tokio::test(start_paused = true)]
+    async fn an_expiry_that_could_not_be_sent_is_dropped() {
+        let (proposer, proposals) = alone();
+        let expire = Command::Expire { lease: 1, renewed_at: Position(3) };
+        let batch = || take_batch(&mut proposals.shared.inbox.lock().waiting, BATCH_BYTES_MAX).len();
+        proposer.submit(expire.clone());
+        assert_eq!(batch(), 1);
+        proposer.submit(expire);
+        tokio::time::advance(SUBMIT_TIMEOUT).await;
+        assert_eq!(batch(), 0);
+    }
+
+    /// The sending task must check the deadline itself, because after a pause of the whole process it may run before
+    /// the caller notices its timeout.
+    #[tokio::test(start_paused = true)]
+    async fn an_expired_command_is_not_sent() {
+        let (proposer, proposals) = alone();
+        let mut proposal = Box::pin(proposer.propose(Command::Put(Put::default()), None));
+        assert!(futures::poll!(&mut proposal).is_pending());
+        tokio::time::advance(proposals.shared.timeout).await;
+        assert!(take_batch(&mut proposals.shared.inbox.lock().waiting, BATCH_BYTES_MAX).is_empty());
+        assert_eq!(proposal.await, Err(ProposeError::Timeout));
+    }
+
+    /// After an outage longer than the request timeout (7 s here), the task sends a `Hello` instead of the old entry.
+    /// Otherwise a write would take effect long after its caller was told that it timed out.
+    #[tokio::test(start_paused = true)]
+    async fn after_a_long_outage_old_commands_are_not_sent() {
+        for (outage, needs_hello) in [(Duration::from_secs(6), false), (Duration::from_secs(8), true)] {
+            let (proposer, mut proposals) = started();
+            proposer.submit(Command::Put(Put::default()));
+            assert!(proposals.next_entry().is_some(), "it is under way, and never arrives");
+            tokio::time::advance(outage).await;
+            let journal = proposals.journal.clone();
+            tokio::spawn(proposals.run(CancellationToken::new()));
+            let run = journal.tail(Position(1)).await.unwrap().next().await.unwrap().unwrap();
+            let first = command::decode(run.entries[0].payload.clone()).unwrap();
+            assert_eq!(matches!(first.commands[..], [Command::Hello(_)]), needs_hello, "after {outage:?}: {first:?}");
+        }
+    }
+
+    /// A longer batch would be refused and sent again for ever.
+    #[tokio::test]
+    async fn no_batch_is_longer_than_an_entry_of_the_journal_may_be() {
+        let (proposer, mut proposals) = alone();
+        let entry_bytes_max = 128 << 10;
+        proposals.fit_into(entry_bytes_max);
+        let big = || bytes::Bytes::from(vec![7; 10 << 10]);
+        for _ in 0..100 {
+            proposer.submit(Command::Put(Put { value: big(), ..Default::default() }));
+            let (key, target) = (bytes::Bytes::new(), CompareTarget::Value(big()));
+            let compare = Compare { range_end: key.clone(), key, result: CompareResult::Equal, target };
+            proposer.submit(Command::Txn(Txn { compare: vec![compare], ..Default::default() }));
+            proposer.submit(Command::MemberUpdate { id: 1, peer_urls: vec!["http://a:1".repeat(1 << 10)] });
+        }
+        let mut left = 300;
+        while left > 0 {
+            let batch = take_batch(&mut proposals.shared.inbox.lock().waiting, proposals.batch_bytes_max);
+            left -= batch.len();
+            let commands = batch.into_iter().map(|pending| pending.command).collect();
+            let status_report = Some((proposals.status_report)());
+            let body = EntryBody {
+                producer: Position(u64::MAX),
+                seq: u64::MAX,
+                level: 1,
+                status_report,
+                commands,
+                callers: vec![],
+            };
+            assert!(command::encode(&body).len() as u64 <= entry_bytes_max);
+        }
+    }
+
+    /// A put with `ignore_value` is short, but makes every adapter write the existing value again, which may exceed a
+    /// megabyte. If only its own length counted, thousands of such puts would fit into one entry.
+    #[tokio::test]
+    async fn a_put_that_keeps_its_value_has_an_entry_for_itself() {
+        let (proposer, proposals) = alone();
+        let put = |ignore_value| Put { key: "k".into(), ignore_value, ..Default::default() };
+        for ignore_value in [false, true, true, false, false] {
+            proposer.submit(Command::Put(put(ignore_value)));
+            proposer.submit(Command::Txn(Txn { success: vec![Op::Put(put(ignore_value))], ..Default::default() }));
+        }
+        let batch = || take_batch(&mut proposals.shared.inbox.lock().waiting, proposals.batch_bytes_max).len();
+        assert_eq!([(); 7].map(|()| batch()), [2, 1, 1, 1, 1, 4, 0]);
+    }
+
+    /// Otherwise the command would be resent for ever, and would block all later commands.
+    #[tokio::test]
+    async fn a_command_larger_than_an_entry_is_refused_at_once() {
+        let (proposer, mut proposals) = alone();
+        proposals.fit_into(128 << 10);
+        let put = Put { value: vec![7; 128 << 10].into(), ..Default::default() };
+        assert_eq!(proposer.propose(Command::Put(put), None).await, Err(ProposeError::TooLarge));
+        assert_eq!(proposer.depth(), (0, 0));
+    }
+
+    /// The queue for the budget is limited, because each command in it is held in memory.
+    #[tokio::test]
+    async fn a_command_above_the_waiting_limit_is_refused_at_once() {
+        let (proposer, _proposals) = alone();
+        // With their overhead, four of these commands nearly fill the budget.
+        let value = bytes::Bytes::from(vec![7; WAITING_BYTES_MAX / 4 - (4 << 10)]);
+        let put = || {
+            let put = Put { value: value.clone(), ..Default::default() };
+            Box::pin(proposer.propose(Command::Put(put), None))
+        };
+        let mut waiting: Vec<_> = (0..4 + 4 * QUEUED_BYTES_MAX / WAITING_BYTES_MAX).map(|_| put()).collect();
+        for one in &mut waiting {
+            assert!(futures::poll!(one).is_pending());
+        }
+        assert_eq!(futures::poll!(put()), Poll::Ready(Err(ProposeError::TooMany)));
+        waiting.pop();
+        assert!(futures::poll!(put()).is_pending(), "a caller that gives up frees its place in the queue");
+    }
+
+    /// A read that stops waiting for an entry sends its own request. The channels that such reads leave behind would
+    /// pile up while a write waits for an unreachable journal.
+    #[tokio::test]
+    async fn abandoned_reads_are_dropped_before_an_entry_is_sent() {
+        let (proposer, proposals) = alone();
+        proposer.submit(Command::Put(Put::default()));
+        for _ in 0..100 {
+            drop(proposer.confirm_read().unwrap());
+        }
+        let _waiting = proposer.confirm_read().unwrap();
+        proposals.forget_unwanted();
+        assert_eq!(proposals.shared.inbox.lock().readers.len(), 1);
+    }
+
+    /// Sent commands stay in memory until they are applied, even after their callers give up. So the task stops sending
+    /// commands once the sent ones reach `WAITING_BYTES_MAX`.
+    #[tokio::test(start_paused = true)]
+    async fn while_apply_stalls_only_status_reports_are_sent() {
+        let (proposer, mut proposals) = started();
+        let value = bytes::Bytes::from(vec![7; WAITING_BYTES_MAX / 4]);
+        for _ in 0..5 {
+            proposer.submit(Command::Put(Put { value: value.clone(), ..Default::default() }));
+        }
+        let next = |proposals: &mut Proposals| {
+            let entry = proposals.next_entry().map(|(_, entry)| command::decode(entry.payload).unwrap());
+            entry.map(|body| body.commands.len())
+        };
+        for _ in 0..4 {
+            assert_eq!(next(&mut proposals), Some(1));
+        }
+        assert_eq!(next(&mut proposals), None);
+        drop(proposer.report());
+        assert_eq!(next(&mut proposals), Some(0));
+        proposer.on_applied(vec![AppliedEntry::Applied { producer: Position(1), seq: 1, replies: Vec::new() }]);
+        assert_eq!(next(&mut proposals), Some(1));
+    }
+
+    #[tokio::test]
+    async fn commands_are_refused_once_apply_has_stopped() {
+        let (proposer, mut proposals) = started();
+        proposer.refuse();
+        assert_eq!(proposer.propose(Command::Put(Put::default()), None).await, Err(ProposeError::Stopped));
+        proposer.submit(Command::Put(Put::default()));
+        let (_, entry) = proposals.next_entry().unwrap();
+        assert!(command::decode(entry.payload).unwrap().commands.is_empty());
+    }
+}

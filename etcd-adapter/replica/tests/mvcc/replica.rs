@@ -1,0 +1,236 @@
+//! A replica (state and store) for tests. Tests apply entries to it and write them one batch at a time, as the
+//! adapter's applier task does.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use etcd_http2::memory::Claim;
+use etcd_replica::store::{Batch, Depth, Memory, Origin, Staged, Store};
+use etcd_replica::view::{ReadError, TxnRead, View};
+use etcd_state::command::{Command, EntryBody, Hello, Range, Txn};
+use etcd_state::mvcc::*;
+use futures::executor::block_on;
+use parking_lot::RwLock;
+use proto::Position;
+
+use crate::model::{Event, Kv, Seen};
+
+pub const CLUSTER: u64 = 77;
+
+pub struct Replica {
+    pub state: Arc<RwLock<State>>,
+    pub store: Store,
+    pub batch: Batch,
+}
+
+pub fn origin(entry: Position) -> Origin {
+    Origin { journal: 1, entry, checksum: 0, dispute: None }
+}
+
+/// The entries of one producer: its hello at position 1, then one entry for each list of commands.
+pub fn entries(commands: impl IntoIterator<Item = Vec<Command>>) -> Vec<(Position, EntryBody)> {
+    let hello = Hello {
+        name: "one".to_owned(),
+        peer_urls: vec!["http://one:2380".to_owned()],
+        client_urls: vec![],
+        nonce: 1,
+        replaces: Position::NONE,
+        level: 1,
+        node: None,
+    };
+    let mut entries = vec![(Position(1), EntryBody::hello(hello))];
+    for (i, commands) in commands.into_iter().enumerate() {
+        let seq = i as u64 + 1;
+        let body = EntryBody { producer: Position(1), seq, level: 1, status_report: None, commands, callers: vec![] };
+        entries.push((Position(seq + 1), body));
+    }
+    entries
+}
+
+impl Replica {
+    pub fn memory() -> (Replica, Arc<Memory>) {
+        let memory = Arc::new(Memory::new());
+        (Replica::open(Store::memory(memory.clone())), memory)
+    }
+
+    /// Opens a store as a process does at startup: loads the flushed state, or begins with an empty state.
+    pub fn open(store: Store) -> Replica {
+        let state = store.load().unwrap().map_or_else(|| State::new(CLUSTER), |(_, state)| state);
+        let state = Arc::new(RwLock::new(state));
+        store.attach(state.clone());
+        Replica { state, store, batch: Batch::default() }
+    }
+
+    pub fn apply(&mut self, position: Position, body: &EntryBody) -> Applied {
+        let values = Staged { store: &self.store, batch: &self.batch };
+        let applied = apply(&mut self.state.write(), position, body, &values).unwrap();
+        self.batch.add(applied.changes.clone(), &applied.dirty);
+        applied
+    }
+
+    /// Like `apply`, in steps of `keys` keys. Checks between the steps that the data visible to readers does not
+    /// change, and that a lease is visible either with all its keys or not at all.
+    pub fn apply_in_steps(&mut self, position: Position, body: &EntryBody, keys: usize) -> Applied {
+        let published = self.state.read().revision();
+        self.state.write().set_published(published);
+        let before = self.live(published);
+        let values = Staged { store: &self.store, batch: &self.batch };
+        let mut entry = Application::begin(position, body);
+        loop {
+            let step = entry.advance(&mut self.state.write(), &values, keys).unwrap();
+            match step {
+                Step::Finish => break,
+                Step::Decide => entry.decide(&self.state.read(), &values).unwrap(),
+                Step::Advance => assert!(!self.state.read().is_whole()),
+            }
+            assert_eq!(self.live(published), before, "readers see a partly applied entry");
+            self.check_leases();
+        }
+        self.check_leases();
+        let applied = entry.finish();
+        self.batch.add(applied.changes.clone(), &applied.dirty);
+        applied
+    }
+
+    /// The places of the versions that are live at a revision.
+    pub fn live(&self, revision: Revision) -> Vec<At> {
+        let state = self.state.read();
+        let everything = KeyRange::new(Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));
+        let (bound, mut places) = (At::end_of(revision), Vec::new());
+        state.index().walk(&everything, bound, None, usize::MAX, &mut |_, version| {
+            places.push(version.at);
+            true
+        });
+        assert_eq!(state.index().count_at(&everything, bound), Some(places.len() as u64));
+        places
+    }
+
+    fn check_leases(&self) {
+        let state = self.state.read();
+        let attached = state.leases().iter().flat_map(|(id, lease)| lease.keys.iter().map(|key| (*id, key)));
+        let lives = |(id, key): (i64, &Key)| state.index().live_version(key).is_some_and(|(_, live)| live.lease == id);
+        assert!(!state.is_whole() || attached.into_iter().all(lives), "a lease has keys that are gone");
+    }
+
+    /// Writes everything applied since the last write.
+    pub fn write(&mut self) {
+        let sealed = {
+            let state = self.state.read();
+            std::mem::take(&mut self.batch).seal(&state, origin(Position(state.applied().0 - 1)))
+        };
+        self.store.write(&sealed).unwrap();
+    }
+
+    /// Runs `steps` steps of garbage collection on the index. If that finishes the collection, also sweeps the store.
+    pub fn forget(&mut self, steps: usize) {
+        let Some(flushed) = self.store.flushed().unwrap() else { return };
+        let floor = flushed.compact_revision;
+        if self.state.write().forget(floor, steps) < steps {
+            while self.store.sweep(floor, Depth::Normal).unwrap() {}
+        }
+    }
+
+    pub fn kv_hash(&self, revision: Revision) -> KvHash {
+        let state = self.state.read();
+        let rows = self.store.scan(At::default(), At::end_of(Revision::MAX), usize::MAX, usize::MAX).unwrap();
+        HashKv::new(revision, state.compact_revision()).over(state.index(), &rows)
+    }
+
+    /// A plain read.
+    pub fn range(&self, request: &Range) -> Result<Seen, Refusal> {
+        let revision = self.state.read().readable(request.revision)?;
+        Ok(self.read(request, At::end_of(revision)))
+    }
+
+    /// Answers a read-only Txn from the view, without the journal.
+    pub fn read_txn(&self, txn: &Txn) -> Result<Seen, Refusal> {
+        let view = View::new(self.state.clone(), self.store.clone());
+        let TxnRead { revision, succeeded, pages } = match block_on(view.txn(txn, &mut Claim::unbounded())) {
+            Ok(read) => read,
+            Err(ReadError::Refused(refusal)) => return Err(refusal),
+            Err(error) => panic!("{error}"),
+        };
+        let seen = pages.into_iter().map(|page| {
+            let kvs = page.kvs.into_iter().map(|kv| Kv {
+                key: kv.key.to_vec(),
+                value: kv.value,
+                create: kv.create_revision,
+                modified: kv.mod_revision,
+                version: kv.version,
+                lease: kv.lease,
+            });
+            (revision, Seen::Range { kvs: kvs.collect(), more: page.more, count: page.count })
+        });
+        Ok(Seen::Txn(succeeded, seen.collect()))
+    }
+
+    fn read(&self, request: &Range, bound: At) -> Seen {
+        let state = self.state.read();
+        let mut scan = RangeScan::new(request.clone(), bound);
+        while !scan.step(state.index(), 2) {}
+        let selection = scan.finish(&self.store).unwrap();
+        let whole = RangeScan::new(request.clone(), bound).run(state.index(), &self.store).unwrap();
+        assert_eq!(selection, whole, "a read in steps differs from a read at once");
+        let kvs = selection.found.iter().map(|found| {
+            let kv = self.kv(found.version.at);
+            assert_eq!(kv.key, found.key[..]);
+            let value = if request.keys_only { Bytes::new() } else { kv.value };
+            Kv { lease: found.version.lease, value, ..kv }
+        });
+        Seen::Range { kvs: kvs.collect(), more: selection.more, count: selection.count }
+    }
+
+    fn kv(&self, at: At) -> Kv {
+        kv(&self.store.rows(&[at]).unwrap()[0])
+    }
+
+    pub fn seen(&self, answer: &Answer) -> Seen {
+        match answer {
+            Answer::Put { prev } => Seen::Put(prev.map(|at| self.kv(at))),
+            Answer::DeleteRange { deleted, prev } => {
+                Seen::Delete(*deleted, prev.iter().map(|at| self.kv(*at)).collect())
+            }
+            Answer::Txn(txn) => self.seen_txn(txn),
+            Answer::LeaseGrant { id, ttl } | Answer::KeepAlive { id, ttl } => Seen::Lease(*id, *ttl),
+            Answer::Expire { expired } => Seen::Flag(*expired),
+            _ => Seen::Nothing,
+        }
+    }
+
+    fn seen_txn(&self, txn: &TxnAnswer) -> Seen {
+        let ops = txn.ops.iter().map(|op| {
+            let seen = match &op.result {
+                OpResult::Range { request, bound } => self.read(request, *bound),
+                OpResult::Put { prev } => Seen::Put(prev.map(|at| self.kv(at))),
+                OpResult::DeleteRange { deleted, prev } => {
+                    Seen::Delete(*deleted, prev.iter().map(|at| self.kv(*at)).collect())
+                }
+                OpResult::Txn(txn) => self.seen_txn(txn),
+                OpResult::Empty => Seen::Nothing,
+            };
+            (op.revision, seen)
+        });
+        Seen::Txn(txn.succeeded, ops.collect())
+    }
+
+    /// The events that a watcher with `prev_kv` gets for these changes. The changes must be in the store already.
+    pub fn events(&self, changes: &[Row]) -> Vec<(i64, Event)> {
+        let view = View::new(self.state.clone(), self.store.clone());
+        let event = |row: &Row| {
+            let now = (!row.is_tombstone()).then(|| kv(row));
+            (row.at.main, (row.key.to_vec(), now, view.previous(row).unwrap().as_ref().map(kv)))
+        };
+        changes.iter().map(event).collect()
+    }
+}
+
+pub fn kv(row: &Row) -> Kv {
+    Kv {
+        key: row.key.to_vec(),
+        value: row.value.clone(),
+        create: row.create,
+        modified: row.at.main,
+        version: row.version,
+        lease: row.lease,
+    }
+}

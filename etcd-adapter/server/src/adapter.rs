@@ -1,0 +1,520 @@
+//! The adapter: opens its listeners, replays the journal, serves clients, runs the background tasks, and shuts down
+//! gracefully.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use etcd_http2::memory::Budget;
+use etcd_replica::apply::{Fatal, SharedApplyStatus};
+use etcd_replica::boot::find::{Finder, Found, log_refusal};
+use etcd_replica::boot::progress::Step;
+use etcd_replica::boot::{CannotContinue, Replaced};
+use etcd_replica::config::{Config, Reach, Source, Url};
+use etcd_replica::env::Env;
+use etcd_replica::linearizable::Shorter;
+use etcd_replica::metrics::Metrics;
+use etcd_replica::nodes::Nodes;
+use etcd_replica::process::drain::Drain;
+use etcd_replica::process::tasks::Tasks;
+use etcd_replica::proposal::EndReason;
+use etcd_replica::record::Record;
+use etcd_replica::{Background, Process, Replica, boot, name};
+use futures::future::BoxFuture;
+use journal_client::{Description, Journal};
+use parking_lot::Mutex;
+use proto::Trouble;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::api::{Services, Shared};
+use crate::front::capacity;
+use crate::front::connection::{Front, certificates};
+use crate::front::health::Health;
+use crate::front::listen::OpenListeners;
+use crate::front::listen::{ClientListener, Role, Threads};
+use crate::front::offline::Offline;
+use crate::front::pages::Pages;
+use crate::front::self_signed;
+use crate::front::standby_service::{StandbyService, TunnelPages};
+use etcd_state::command::Command;
+
+/// At shutdown, connections get this long to finish their calls. Then the background tasks get this long to exit.
+const GRACE: Duration = Duration::from_secs(5);
+/// During a failover, standby adapters serve this adapter's clients. Before this adapter takes its clients back, it
+/// waits at most this long to catch up with the state that the clients saw on the standby adapters. After the timeout,
+/// it leaves the clients with a standby adapter if one is serving them, and otherwise accepts them anyway.
+const FOLLOW_MAX: Duration = Duration::from_secs(2);
+/// Timeout at shutdown for appending this adapter's last entry, which ends its producer (its session in the journal).
+const LEAVE_MAX: Duration = Duration::from_secs(1);
+/// Pause between attempts to find the journal.
+const FIND_AGAIN: Duration = Duration::from_millis(500);
+/// If the journal cannot be reached for this long at a start, the adapter hands out its store, and refuses other calls.
+/// Until then clients wait in the accept queue, so that an election of the journal's leader fails no call.
+const OFFLINE_AFTER: Duration = Duration::from_secs(5);
+
+/// A running adapter.
+pub struct Adapter {
+    /// The addresses at which clients reach it.
+    pub addresses: Vec<String>,
+    /// The addresses of its metrics listeners.
+    pub metrics_addresses: Vec<String>,
+    pub shared: Arc<Shared>,
+    /// The client listeners, each with the `Front` that serves its connections.
+    listeners: Vec<(Arc<ClientListener>, Front)>,
+    /// The drain of the current clients' connections. A failover begins this drain, and so ends those connections.
+    /// [`Adapter::accept`] replaces it with a new drain that has not begun. So while the adapter accepts no clients,
+    /// this drain has already begun.
+    drain: Arc<Mutex<Drain>>,
+    /// Cancelled first at shutdown: no new connections, and long streams end.
+    closing: CancellationToken,
+    /// Cancelled after `closing`: all background tasks end.
+    stop: CancellationToken,
+    /// The tasks of the process: listeners, and the reloading of certificates.
+    tasks: Tasks,
+    /// The tasks and threads of the replica.
+    background: Background,
+    threads: Arc<Threads>,
+    env: Env,
+}
+
+impl Adapter {
+    /// Starts an adapter. Returns once it serves clients.
+    pub async fn start(config: Config) -> anyhow::Result<Adapter> {
+        Adapter::start_in(config, Env::default(), None, None).await
+    }
+
+    /// Like [`Adapter::start`], on a journal that is open already.
+    pub async fn start_on(config: Config, journal: Option<Arc<dyn Journal>>) -> anyhow::Result<Adapter> {
+        Adapter::start_in(config, Env::default(), journal, None).await
+    }
+
+    /// Like [`Adapter::start_on`], with a replaceable environment (clocks, randomness, network) and listeners that
+    /// are open already.
+    pub async fn start_in(
+        config: Config,
+        env: Env,
+        journal: Option<Arc<dyn Journal>>,
+        listeners: Option<OpenListeners>,
+    ) -> anyhow::Result<Adapter> {
+        let mut adapter = Adapter::prepare(config, env, journal, listeners).await?;
+        adapter.accept();
+        Ok(adapter)
+    }
+
+    /// Returns once clients could be served. No client is accepted before [`Adapter::accept`].
+    ///
+    /// The future is boxed, because otherwise every program and test that awaits it compiles the whole adapter again.
+    pub fn prepare(
+        config: Config,
+        env: Env,
+        journal: Option<Arc<dyn Journal>>,
+        listeners: Option<OpenListeners>,
+    ) -> BoxFuture<'static, anyhow::Result<Adapter>> {
+        Box::pin(Adapter::assemble(config, env, journal, listeners))
+    }
+
+    async fn assemble(
+        config: Config,
+        env: Env,
+        journal: Option<Arc<dyn Journal>>,
+        listeners: Option<OpenListeners>,
+    ) -> anyhow::Result<Adapter> {
+        if !config.ignored.is_empty() {
+            tracing::warn!("these settings have no effect on an adapter: {}", config.ignored.join(", "));
+        }
+        let (closing, stop) = (CancellationToken::new(), CancellationToken::new());
+        let mut tasks = Tasks::new(stop.clone());
+        let threads = Arc::new(Threads::start(config.serving_threads, GRACE, &env.liveness)?);
+        warn_of_peers(&config);
+        warn_of_plaintext(&config);
+        self_signed::ensure(&config)?;
+        let tls = certificates(config.tls.as_ref())?;
+        let peer_tls = certificates(config.peers.tls.as_ref())?;
+        // The listeners open before anything that takes long, so that early clients wait in the accept queue instead
+        // of being refused.
+        let mut client_listeners = match listeners {
+            Some(listeners) => listeners,
+            None => ClientListener::open_all(&config.listen_client).await?,
+        };
+        let metrics_listeners = given_or_open(&mut client_listeners, Role::Metrics, &config.listen_metrics).await?;
+        let peer_listeners = given_or_open(&mut client_listeners, Role::Peers, &config.peers.listen).await?;
+        if let Some(listener) = client_listeners.iter().find(|listener| listener.url.tls && tls.is_none()) {
+            anyhow::bail!("no TLS certificate is configured for {}", listener.url.text);
+        }
+        let addresses = client_listeners.iter().map(ClientListener::address).collect();
+
+        let metrics = Arc::new(Metrics::with_slow_from(config.slow));
+        for (flag, certificates) in [("cert-file", &tls), ("peer-cert-file", &peer_tls)] {
+            if let Some(certificates) = certificates {
+                metrics.certificates.add(flag, certificates.clone());
+            }
+        }
+        tasks.until_stop({
+            let metrics = metrics.clone();
+            async move { metrics.certificates.keep_reading().await }
+        });
+        let data_directory = Some(boot::data_directory(&config, &env));
+        let health = Arc::new(Health { metrics, data_directory, ..Health::default() });
+        let pages = Pages::new(health.clone());
+        let memory = Budget::new(config.memory_bytes);
+        let http = Arc::new(config.http.clone());
+        let front = |services: Option<Services>, listener: &ClientListener| Front {
+            pages: if services.is_some() { pages.clone() } else { pages.clone().alone() },
+            also_plain: false,
+            services,
+            metrics: health.metrics.clone(),
+            tls: tls.clone().filter(|_| listener.url.tls),
+            transport: config.transport,
+            http: http.clone(),
+            memory: memory.clone(),
+            standby_service: None,
+        };
+        let metrics_addresses = metrics_listeners.iter().map(ClientListener::address).collect();
+        for listener in metrics_listeners {
+            let front =
+                Front { also_plain: listener.url.is_shared_in(&config.listen_metrics), ..front(None, &listener) };
+            serve(&mut tasks, &threads, Arc::new(listener), front, Drain::within(&closing));
+        }
+
+        let with_front = |listener: ClientListener| {
+            let also_plain = listener.url.is_shared_in(&config.listen_client);
+            let front = Front { pages: pages.clone(), also_plain, ..front(None, &listener) };
+            (Arc::new(listener), front)
+        };
+        let mut listeners: Vec<_> = client_listeners.into_iter().map(with_front).collect();
+        let (shared, background) = begin(&config, &env, journal, &health, &memory, &stop, &listeners).await?;
+        let services = Services::new(shared.clone());
+        let not_accepting = Drain::within(&closing);
+        not_accepting.begin();
+        let drain = Arc::new(Mutex::new(not_accepting));
+        for listener in peer_listeners {
+            let front = Front {
+                pages: Pages::new(Arc::new(TunnelPages(config.name.clone()))),
+                tls: peer_tls.clone().filter(|_| listener.url.tls),
+                standby_service: Some(StandbyService::new(shared.replica.journal_key, shared.clone(), drain.clone())),
+                ..front(Some(services.clone()), &listener)
+            };
+            serve(&mut tasks, &threads, Arc::new(listener), front, Drain::within(&closing));
+        }
+        listeners.iter_mut().for_each(|(_, front)| front.services = Some(services.clone()));
+        Ok(Adapter {
+            addresses,
+            metrics_addresses,
+            shared,
+            listeners,
+            drain,
+            closing,
+            stop,
+            tasks,
+            threads,
+            background,
+            env,
+        })
+    }
+
+    /// Ends a failover: accepts this adapter's own clients again, once it has applied everything that they may have
+    /// seen on standby adapters. If catching up fails or times out, `served_elsewhere` decides: the clients stay on a
+    /// standby adapter if one is serving them, and are accepted here otherwise. Returns whether this adapter accepts
+    /// its clients now.
+    pub async fn take_back(&mut self, served_elsewhere: bool) -> bool {
+        self.shared.replica.reads.set_failed_over(false);
+        let confirmed = tokio::time::timeout(FOLLOW_MAX, self.shared.replica.reads.confirm()).await;
+        let accepts = matches!(confirmed, Ok(Ok(()))) || !served_elsewhere;
+        if accepts {
+            self.accept()
+        } else {
+            self.shared.replica.reads.set_failed_over(true)
+        }
+        accepts
+    }
+
+    /// Accepts clients: its own, and those that other machines forward.
+    pub fn accept(&mut self) {
+        let drain = Drain::within(&self.closing);
+        *self.drain.lock() = drain.clone();
+        self.shared.replica.proposer.set_failed_over(false);
+        self.shared.replica.reads.set_failed_over(false);
+        for (listener, front) in &self.listeners {
+            serve(&mut self.tasks, &self.threads, listener.clone(), front.clone(), drain.clone());
+        }
+    }
+
+    /// Stops accepting clients, and drains the connected ones. Requests that have not been sent to the journal yet are
+    /// refused, so that the clients retry them on another adapter.
+    pub fn begin_failover(&self) {
+        // Begin the drain before refusing requests, because the drain tells clients to reconnect. Otherwise a client
+        // would retry a refused request on its old connection to this adapter.
+        self.drain.lock().begin();
+        self.shared.replica.proposer.set_failed_over(true);
+        self.shared.replica.reads.set_failed_over(true);
+    }
+
+    /// The position that apply has reached, and the state hash at that position.
+    pub fn apply_status(&self) -> SharedApplyStatus {
+        self.shared.replica.apply_status.clone()
+    }
+
+    /// Waits until the adapter fails. Returns the error.
+    pub async fn failed(&mut self) -> anyhow::Error {
+        tokio::select! {
+            biased;
+            error = self.background.tasks.first_failure() => error,
+            error = self.tasks.first_failure() => error,
+        }
+    }
+
+    /// Handles a failure. Rebuilding the store cures three failures: the store has diverged from those of the other
+    /// adapters, it needs entries that the journal has trimmed, or the journal was replaced. In these cases, stops this
+    /// adapter and returns `Ok`. The caller must then start a new `Adapter`, which rebuilds the store. Returns an
+    /// error, which ends the process, after any other failure, or if the diverged store cannot be dropped.
+    pub async fn replace_store(self, config: &Config, error: anyhow::Error) -> anyhow::Result<()> {
+        let (env, journal) = (self.env.clone(), self.background.journal.clone());
+        if error.is::<Replaced>() || error.is::<Shorter>() {
+            // The store may be the only copy of the last writes.
+            let replica = self.shared.replica.clone();
+            self.abandon().await;
+            replica.flush(env.drive).await;
+            if error.is::<Shorter>() {
+                return Err(error);
+            }
+            tracing::warn!("restarting the adapter on another journal: {error}");
+            return Ok(());
+        }
+        match error.downcast_ref() {
+            Some(Fatal::Diverged { position }) => {
+                tracing::error!(
+                    trouble = %Trouble::DISAGREES,
+                    %position,
+                    "dropping the store and rebuilding it from the journal: {error}"
+                );
+                self.abandon().await;
+                boot::drop_store(config, &env, &*journal)
+                    .await
+                    .context("the store has diverged and could not be dropped")
+            }
+            // The store need not be dropped here, because the next start replaces its content with a newer checkpoint.
+            Some(Fatal::Gap { .. }) => {
+                tracing::warn!("restarting the adapter from a newer checkpoint: {error}");
+                self.abandon().await;
+                Ok(())
+            }
+            Some(Fatal::Removed) => {
+                self.abandon().await;
+                boot::leave(config, &env, &*journal).await;
+                Err(error)
+            }
+            // Returned without a graceful shutdown, because answers from a state that may be wrong must stop at once.
+            _ => Err(error),
+        }
+    }
+
+    /// Stops at once, because further answers might be wrong.
+    pub async fn abandon(mut self) {
+        self.closing.cancel();
+        self.stop.cancel();
+        self.threads.finish(Duration::ZERO).await;
+        self.tasks.abort();
+        self.background.tasks.abort();
+        self.tasks.join().await;
+        self.background.join().await;
+    }
+
+    /// Shuts down gracefully: transfers the leadership, stops accepting connections, lets calls in progress finish, and
+    /// flushes the store.
+    pub async fn shutdown(self) {
+        let Adapter { shared, closing, stop, mut tasks, threads, background, .. } = self;
+        let (target, term) = shared.replica.view.with_state(|state| (state.next_leader(), state.term()));
+        if target != 0 && shared.replica.leads() {
+            shared.replica.proposer.submit(Command::MoveLeader { target, term });
+        }
+        closing.cancel();
+        threads.finish(GRACE).await;
+        let _ = tokio::time::timeout(LEAVE_MAX, shared.replica.proposer.leave()).await;
+        stop.cancel();
+        let ended = async {
+            tasks.join().await;
+            background.join().await;
+        };
+        if tokio::time::timeout(GRACE, ended).await.is_err() {
+            tracing::warn!("some tasks did not end within {GRACE:?}");
+        }
+    }
+}
+
+/// Whether the error is final, so that this adapter must stay down. That is the case if another adapter has taken this
+/// adapter's name, or if the members do not include this adapter. A restart would either fail again or take the name
+/// away from the other adapter.
+pub fn is_for_good(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(EndReason::Replaced))
+        || matches!(error.downcast_ref(), Some(Fatal::Removed | Fatal::NoMember(_)))
+        || error.is::<name::InUse>()
+}
+
+/// Takes the listeners of this role out of `given`. If there are none, binds `urls`.
+async fn given_or_open(given: &mut OpenListeners, role: Role, urls: &[Url]) -> anyhow::Result<OpenListeners> {
+    let taken: OpenListeners = given.extract_if(.., |listener| listener.role == role).collect();
+    if taken.is_empty() { ClientListener::open_all(urls).await } else { Ok(taken) }
+}
+
+fn warn_of_plaintext(config: &Config) {
+    if config.tls.as_ref().is_some_and(|tls| tls.clients.is_some()) {
+        for url in config.listen_client.iter().filter(|url| !url.tls) {
+            tracing::warn!(url = url.text.as_str(), "this client URL has no TLS, so its clients need no certificate");
+        }
+    }
+}
+
+fn warn_of_peers(config: &Config) {
+    let peers = &config.peers;
+    for (url, why) in &peers.closed {
+        tracing::warn!(url = url.text.as_str(), "not listening for peers, so there is no failover: {why}");
+    }
+    for url in peers.listen.iter().filter(|url| !peers.authenticates(url) && url.reach() == Reach::Network) {
+        tracing::warn!(url = url.text.as_str(), "the peer port is not authenticated, and serves any client");
+    }
+}
+
+fn serve(tasks: &mut Tasks, threads: &Arc<Threads>, listener: Arc<ClientListener>, front: Front, drain: Drain) {
+    let serving = listener.serve(front, threads.clone(), drain);
+    tasks.spawn(async move {
+        serving.await;
+        Ok(())
+    });
+}
+
+/// Starts the replica on the caller's journal, or else on the configured one. Returns once the health checks pass.
+async fn begin(
+    config: &Config,
+    env: &Env,
+    journal: Option<Arc<dyn Journal>>,
+    health: &Arc<Health>,
+    memory: &Budget,
+    stop: &CancellationToken,
+    listeners: &[(Arc<ClientListener>, Front)],
+) -> anyhow::Result<(Arc<Shared>, Background)> {
+    // With `--ephemeral` and no journal from the caller, this adapter creates its own journal in memory. No other
+    // adapter reads that journal, so this adapter may trim the entries that it has applied.
+    let is_alone = journal.is_none() && matches!(config.source, Source::Ephemeral);
+    let finder = match journal {
+        Some(journal) => Finder::Given(journal),
+        None => Finder::new(config, env, health.metrics.clone())?,
+    };
+    let process = Process { config, env, metrics: &health.metrics, memory, progress: &health.progress, stop };
+    let mut refused = None;
+    let (record, (replica, mut background)) = loop {
+        let Found { journal, description, cluster } =
+            wait_for_journal(&finder, refused.take(), process, health, listeners).await?;
+        let (record, tried) = (Record::of(&description), description.clone());
+        let wrapped = env.wrap_journal.as_ref().map_or_else(|| journal.clone(), |wrap| wrap(journal.clone()));
+        let nodes = cluster.map(|cluster| Arc::new(Nodes::new(cluster, journal.clone(), config)));
+        let started = tokio::select! {
+            biased;
+            started = Replica::start(wrapped, description, nodes, process) => started,
+            () = finder.lost(&*journal, &health.progress) => continue,
+        };
+        match started.map_err(anyhow::Error::downcast::<CannotContinue>) {
+            Ok(started) => break (record, started),
+            Err(Ok(why)) => refused = Some((tried, why)),
+            Err(Err(error)) => {
+                if matches!(error.downcast_ref(), Some(Fatal::Removed)) {
+                    boot::leave(config, env, &*journal).await;
+                }
+                return Err(error);
+            }
+        }
+    };
+    health.progress.enter(Step::Finding);
+    let (replacement, stop) = (finder.replacement(replica.clone(), record, health.progress.clone()), stop.clone());
+    background.tasks.spawn(async move {
+        stop.run_until_cancelled(replacement).await.map_or(Ok(()), |replaced| Err(replaced.into()))
+    });
+    let shared = Arc::new(Shared::new(replica.clone(), config, env, memory.clone(), health.metrics.clone()));
+    background.tasks.until_stop(capacity::watch(shared.clone()));
+    replica.report_ready().await;
+    let _ = health.shared.set(shared.clone());
+    if is_alone {
+        background.trim_applied(&replica);
+    }
+    Ok((shared, background))
+}
+
+fn offers_nothing_new(found: &Description, tried: &Description) -> bool {
+    let newest = |it: &Description| it.checkpoints.iter().filter_map(|it| Some(it.registered?.position)).max();
+    found.identity() == tried.identity() && newest(found) <= newest(tried)
+}
+
+/// Looks for a journal that the adapter may run on, for as long as it takes, and hands out the store meanwhile.
+/// `refused` is a journal that the store does not fit, with the reason. Only another journal or a newer
+/// checkpoint can end that trouble.
+async fn wait_for_journal(
+    finder: &Finder,
+    refused: Option<(Description, CannotContinue)>,
+    process: Process<'_>,
+    health: &Arc<Health>,
+    listeners: &[(Arc<ClientListener>, Front)],
+) -> anyhow::Result<Found> {
+    let Process { config, env, progress, .. } = process;
+    let began = Instant::now();
+    let (mut offline, mut is_opened, mut logged) = (None::<Offline>, false, String::new());
+    loop {
+        let step = match (finder.find(config, env).await?, &refused) {
+            (Ok(found), Some((tried, why))) if offers_nothing_new(&found.description, tried) => {
+                Step::Refused(why.0.clone())
+            }
+            (Err(step), _) => step,
+            (Ok(found), _) => {
+                progress.enter(Step::Finding);
+                if let Some(offline) = offline {
+                    offline.close().await;
+                }
+                return Ok(found);
+            }
+        };
+        let is_refused = matches!(step, Step::Refused(_));
+        match &step {
+            Step::Refused(why) => log_refusal(progress, why),
+            // The details after the colon change from attempt to attempt, and are not worth a line each.
+            Step::Waiting(why) if why.split(':').next() != logged.split(':').next() => {
+                tracing::warn!(trouble = %Trouble::NO_JOURNAL, "waiting for the journal: {why}");
+                logged.clone_from(why);
+            }
+            _ => {}
+        }
+        progress.enter(step);
+        if !is_opened && (is_refused || began.elapsed() >= OFFLINE_AFTER) {
+            is_opened = true;
+            offline = Offline::open(process, health, listeners).await.unwrap_or_else(|error| {
+                tracing::warn!("the store cannot be handed out: {error:#}");
+                None
+            });
+        }
+        tokio::time::sleep(FIND_AGAIN).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use etcd_replica::TRIM_TICK;
+
+    use super::*;
+
+    /// Without trimming, the journal would keep every entry in memory for the life of the process.
+    #[tokio::test]
+    async fn an_ephemeral_journal_is_trimmed_up_to_the_applied_position() {
+        let listen = "http://127.0.0.1:0";
+        let flags = ["etcd-adapter", "--ephemeral", "--listen-client-urls", listen, "--advertise-client-urls", listen];
+        let adapter = Adapter::start(Config::load(flags, Default::default()).unwrap()).await.unwrap();
+        let applied = adapter.shared.replica.view.applied();
+        let trimmed = async {
+            while adapter.background.journal.check_tail().await.unwrap().start < applied {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        };
+        tokio::time::timeout(10 * TRIM_TICK, trimmed).await.expect("the applied entries were not trimmed");
+        assert!(applied > proto::Position::NONE.next());
+        let lease = Command::LeaseGrant { id: 7, ttl: 60 };
+        adapter.shared.replica.proposer.propose(lease, None).await.expect("writes still work after a trim");
+        adapter.shutdown().await;
+    }
+}

@@ -1,0 +1,485 @@
+//! etcd's KV service: ranges, puts, deletes, Txns and compactions.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use etcd_http2::memory::answers::with_current_payer;
+use etcd_http2::memory::{Claim, ResponseMemory, Sending};
+use etcd_replica::auth::Credentials;
+use etcd_replica::metrics::Kind;
+use etcd_replica::metrics::slow_requests;
+use etcd_replica::view::{Page, TxnRead};
+use etcd_replica::watch::Keys;
+use futures::future::BoxFuture;
+use futures::{FutureExt, Stream};
+use prost::Message;
+use proto::etcd::kv_server::Kv;
+use proto::etcd::response_op::Response as OpResponse;
+use proto::etcd::*;
+use tokio::sync::mpsc;
+use tonic::{Code, Request, Response, Status};
+
+use super::{
+    Attempt, BuiltResponse, Shared, answer_of, convert, status, status_of_invalid, status_of_read, unexpected,
+};
+use etcd_state::command::{self, Caller, Command, Op, SortOrder, SortTarget, Txn};
+use etcd_state::mvcc::{Answer, OpAnswer, OpResult, Revision, TxnAnswer};
+
+/// Number of keys in the first piece of a streamed range. Later pieces grow until they fill a message.
+const STREAM_KEYS: i64 = 10;
+
+#[derive(Clone)]
+pub struct KvService(pub Arc<Shared>);
+
+/// Detects the read that a Kubernetes API server sends before it serves a consistent list from its watch cache, and
+/// returns the keys that this cache watches. That read has a limit of 1, and asks for a single key that never exists:
+/// the resource's prefix, such as `/registry/pods`. Since Kubernetes 1.37 the prefix ends with a slash; in earlier
+/// versions it does not.
+fn watch_cache_keys(range: &command::Range, page: &Page) -> Option<Keys> {
+    if !range.range_end.is_empty() || range.limit != 1 || range.revision != 0 || !page.kvs.is_empty() {
+        return None;
+    }
+    let folder = range.key.strip_suffix(b"/").unwrap_or(&range.key);
+    // `0` is the byte after `/` in ASCII, so this range covers exactly the keys that begin with `folder/`.
+    let [start, end] = [b'/', b'0'].map(|last| Bytes::from([folder, &[last]].concat()));
+    Keys::of_request(start, end)
+}
+
+impl Shared {
+    /// Answers a range request. The read is linearizable unless the request says otherwise, and a learner refuses
+    /// linearizable reads.
+    pub async fn range(
+        &self,
+        client: &Credentials,
+        request: RangeRequest,
+    ) -> Result<BuiltResponse<RangeResponse>, Status> {
+        if !request.serializable && self.replica.is_learner() {
+            return Err(status::NOT_SUPPORTED_FOR_LEARNER.into());
+        }
+        let (key, began) = (request.key.clone(), tokio::time::Instant::now());
+        let answer = self.range_unmeasured(client, request).await;
+        self.metrics.ranges.add(1);
+        let took = began.elapsed();
+        self.metrics.request(Kind::Range, answer.is_ok(), took, &key);
+        match &answer {
+            Ok(_) => self.metrics.ranges_done.observe(took),
+            Err(_) => self.metrics.ranges_failed.observe(took),
+        }
+        answer
+    }
+
+    async fn range_unmeasured(
+        &self,
+        client: &Credentials,
+        request: RangeRequest,
+    ) -> Result<BuiltResponse<RangeResponse>, Status> {
+        let serializable = request.serializable;
+        let range = convert::range(request);
+        command::validate_range(&range).map_err(status_of_invalid)?;
+        self.before_read(serializable).await?;
+        let caller = self.may_read(client, &range).await?;
+        let mut attempt = self.attempt(self.memory.answers.claim(), status::TOO_MANY_REQUESTS);
+        let response = loop {
+            let page = self.replica.view.range(&range, attempt.claim()).await.map_err(status_of_read)?;
+            if let Some(response) = attempt.finish(page).await? {
+                break response;
+            }
+        };
+        self.check_unchanged(&caller)?;
+        let page = &response.message;
+        if !serializable
+            && self.config.prompt_progress
+            && let Some(keys) = watch_cache_keys(&range, page)
+        {
+            self.replica.hub.prompt(&keys, page.revision);
+        }
+        Ok(response.map(|page| self.range_response(page)))
+    }
+
+    /// Waits until this adapter has the state that a read must show. A serializable read may show an older state, but
+    /// none older than the clients have seen during a failover.
+    async fn before_read(&self, serializable: bool) -> Result<(), Status> {
+        if serializable && !self.replica.is_behind_its_clients() { Ok(()) } else { self.confirm().await }
+    }
+
+    async fn may_read(&self, client: &Credentials, range: &command::Range) -> Result<Caller, Status> {
+        self.permitted(client, |state, caller| state.auth().check_read(caller, &range.key, &range.range_end)).await
+    }
+
+    fn range_response(&self, page: Page) -> RangeResponse {
+        RangeResponse { header: Some(self.header(page.revision)), kvs: page.kvs, more: page.more, count: page.count }
+    }
+
+    pub async fn put(&self, client: &Credentials, request: PutRequest) -> Result<BuiltResponse<PutResponse>, Status> {
+        let bytes = request.encoded_len();
+        match answer_of(self.propose(client, Command::Put(convert::put(request)), bytes).await?)? {
+            (revision, Answer::Put { prev }) => {
+                let header = Some(self.header(revision));
+                let mut attempt = self.attempt_after_apply();
+                loop {
+                    let prev_kv = self
+                        .replica
+                        .view
+                        .replaced(prev.as_slice(), revision, attempt.claim())
+                        .await
+                        .map_err(status_of_read)?
+                        .pop();
+                    if let Some(response) = attempt.finish(PutResponse { header, prev_kv }).await? {
+                        return Ok(response);
+                    }
+                }
+            }
+            (_, other) => Err(unexpected(&other)),
+        }
+    }
+
+    pub async fn delete_range(
+        &self,
+        client: &Credentials,
+        request: DeleteRangeRequest,
+    ) -> Result<BuiltResponse<DeleteRangeResponse>, Status> {
+        let bytes = request.encoded_len();
+        let command = Command::DeleteRange(convert::delete_range(request));
+        match answer_of(self.propose(client, command, bytes).await?)? {
+            (revision, Answer::DeleteRange { deleted, prev }) => {
+                let header = Some(self.header(revision));
+                let mut attempt = self.attempt_after_apply();
+                loop {
+                    let prev_kvs =
+                        self.replica.view.replaced(&prev, revision, attempt.claim()).await.map_err(status_of_read)?;
+                    if let Some(response) = attempt.finish(DeleteRangeResponse { header, deleted, prev_kvs }).await? {
+                        return Ok(response);
+                    }
+                }
+            }
+            (_, other) => Err(unexpected(&other)),
+        }
+    }
+
+    pub async fn txn(&self, client: &Credentials, request: TxnRequest) -> Result<BuiltResponse<TxnResponse>, Status> {
+        let bytes = request.encoded_len();
+        let serializable = is_serializable(&request);
+        let txn = convert::txn(request);
+        if !is_read_only(&txn) {
+            return match answer_of(self.propose(client, Command::Txn(txn), bytes).await?)? {
+                (revision, Answer::Txn(answer)) => {
+                    let mut attempt = self.attempt_after_apply();
+                    loop {
+                        let response = self.txn_response(revision, &answer, attempt.claim()).await?;
+                        if let Some(response) = attempt.finish(response).await? {
+                            return Ok(response);
+                        }
+                    }
+                }
+                (_, other) => Err(unexpected(&other)),
+            };
+        }
+        let command = Command::Txn(txn);
+        command::validate(&command, self.config.limits.txn_ops).map_err(status_of_invalid)?;
+        let key = slow_requests::key(&command);
+        let Command::Txn(txn) = command else { unreachable!("the command was built from a Txn above") };
+        let began = tokio::time::Instant::now();
+        let answer = self.read_txn(client, &txn, serializable).await;
+        self.metrics.request(Kind::ReadonlyTxn, answer.is_ok(), began.elapsed(), &key);
+        answer
+    }
+
+    async fn read_txn(
+        &self,
+        client: &Credentials,
+        txn: &Txn,
+        serializable: bool,
+    ) -> Result<BuiltResponse<TxnResponse>, Status> {
+        self.before_read(serializable).await?;
+        let caller = self.permitted(client, |state, caller| state.check_txn(caller, txn)).await?;
+        let mut attempt = self.attempt(self.memory.answers.claim(), status::TOO_MANY_REQUESTS);
+        let response = loop {
+            let read = self.replica.view.txn(txn, attempt.claim()).await.map_err(status_of_read)?;
+            if let Some(response) = attempt.finish(read).await? {
+                break response;
+            }
+        };
+        self.check_unchanged(&caller)?;
+        Ok(response.map(|TxnRead { revision, succeeded, pages }| TxnResponse {
+            header: Some(self.header(revision)),
+            succeeded,
+            responses: pages.into_iter().map(|page| range_op_response(revision, page)).collect(),
+        }))
+    }
+
+    /// Compacts. After the response, no revision below this one is readable; its disk space is reclaimed later.
+    pub async fn compact(
+        &self,
+        client: &Credentials,
+        request: CompactionRequest,
+    ) -> Result<CompactionResponse, Status> {
+        let CompactionRequest { revision, .. } = request;
+        // A client without permission must get the permission error even if an alarm is active. So check the permission
+        // here, because `propose_as` checks for alarms first.
+        self.check_root(client).await?;
+        match answer_of(self.propose_as(client, Command::Compact { revision }).await?)? {
+            (revision, Answer::Compact) => Ok(CompactionResponse { header: Some(self.header(revision)) }),
+            (_, other) => Err(unexpected(&other)),
+        }
+    }
+
+    /// Starts building the response to an applied command. If the wait for memory times out, the client gets `TIMEOUT`,
+    /// which means that the outcome is unknown. Reads return `TOO_MANY_REQUESTS` instead, but here that error would
+    /// wrongly say that the command had no effect.
+    fn attempt_after_apply(&self) -> Attempt {
+        self.attempt(self.memory.answers.claim(), status::TIMEOUT)
+    }
+
+    async fn txn_response(
+        &self,
+        revision: Revision,
+        answer: &TxnAnswer,
+        claim: &mut Claim,
+    ) -> Result<TxnResponse, Status> {
+        Ok(TxnResponse { header: Some(self.header(revision)), ..self.txn_body(revision, answer, claim).await? })
+    }
+
+    async fn txn_body(&self, revision: Revision, answer: &TxnAnswer, claim: &mut Claim) -> Result<TxnResponse, Status> {
+        let mut responses = Vec::with_capacity(answer.ops.len());
+        for op in &answer.ops {
+            responses.push(self.op_response(revision, op, claim).await?);
+        }
+        Ok(TxnResponse { header: None, succeeded: answer.succeeded, responses })
+    }
+
+    /// The response of a nested Txn. Boxed because it is recursive.
+    fn nested<'a>(
+        &'a self,
+        revision: Revision,
+        answer: &'a TxnAnswer,
+        claim: &'a mut Claim,
+    ) -> BoxFuture<'a, Result<TxnResponse, Status>> {
+        self.txn_body(revision, answer, claim).boxed()
+    }
+
+    /// The response of one operation in a Txn. As in etcd, the response's header contains only a revision. If the
+    /// operation is a nested Txn, the header is empty.
+    async fn op_response(
+        &self,
+        revision: Revision,
+        answer: &OpAnswer,
+        claim: &mut Claim,
+    ) -> Result<ResponseOp, Status> {
+        let header = Some(ResponseHeader { revision: answer.revision, ..Default::default() });
+        let response = match &answer.result {
+            OpResult::Range { request, bound } => {
+                let page =
+                    self.replica.view.range_in_txn(request.clone(), *bound, claim).await.map_err(status_of_read)?;
+                return Ok(range_op_response(answer.revision, page));
+            }
+            OpResult::Put { prev } => {
+                let prev_kv =
+                    self.replica.view.replaced(prev.as_slice(), revision, claim).await.map_err(status_of_read)?.pop();
+                OpResponse::ResponsePut(PutResponse { header, prev_kv })
+            }
+            OpResult::DeleteRange { deleted, prev } => {
+                let prev_kvs = self.replica.view.replaced(prev, revision, claim).await.map_err(status_of_read)?;
+                OpResponse::ResponseDeleteRange(DeleteRangeResponse { header, deleted: *deleted, prev_kvs })
+            }
+            OpResult::Txn(nested) => {
+                let header = Some(ResponseHeader::default());
+                let nested = self.nested(revision, nested, claim).await?;
+                OpResponse::ResponseTxn(TxnResponse { header, ..nested })
+            }
+            OpResult::Empty => return Ok(ResponseOp { response: None }),
+        };
+        Ok(ResponseOp { response: Some(response) })
+    }
+}
+
+/// The response of a range in a Txn.
+fn range_op_response(revision: Revision, Page { kvs, more, count, .. }: Page) -> ResponseOp {
+    let header = Some(ResponseHeader { revision, ..Default::default() });
+    ResponseOp { response: Some(OpResponse::ResponseRange(RangeResponse { header, kvs, more, count })) }
+}
+
+/// Whether a Txn can be answered without a journal entry, because it consists of ranges only.
+fn is_read_only(txn: &Txn) -> bool {
+    txn.success.iter().chain(&txn.failure).all(|op| matches!(op, Op::Range(_)))
+}
+
+/// Whether all ranges of a Txn are serializable, so that it may read stale data. A Txn with only comparisons is
+/// linearizable, because it has no range that asks for a serializable read.
+fn is_serializable(request: &TxnRequest) -> bool {
+    use proto::etcd::request_op::Request;
+    let mut ops = request.success.iter().chain(&request.failure).peekable();
+    ops.peek().is_some()
+        && ops.all(|op| match &op.request {
+            Some(Request::RequestRange(range)) => range.serializable,
+            _ => false,
+        })
+}
+
+#[tonic::async_trait]
+impl Kv for KvService {
+    async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
+        self.0.range(&Credentials::of(&request), request.into_inner()).await.map(BuiltResponse::into_response)
+    }
+
+    type RangeStreamStream = Pieces;
+
+    async fn range_stream(&self, request: Request<RangeRequest>) -> Result<Response<Self::RangeStreamStream>, Status> {
+        let shared = self.0.clone();
+        let client = Credentials::of(&request);
+        let request = request.into_inner();
+        let serializable = request.serializable;
+        let range = convert::range(request);
+        command::validate_range(&range).map_err(status_of_invalid)?;
+        let by_key = range.sort_target == SortTarget::Key && range.sort_order == SortOrder::Ascend;
+        if range.sort_order != SortOrder::None && !by_key {
+            return Err(status::STREAM_CUSTOM_SORT.into());
+        }
+        if range.has_filters() {
+            return Err(status::STREAM_REVISION_FILTERS.into());
+        }
+        shared.before_read(serializable).await?;
+        let caller = shared.may_read(&client, &range).await?;
+        let (sender, pieces) = mpsc::channel(2);
+        let sending = Arc::<Sending>::default();
+        let mut response = Response::new(Pieces { pieces, held: None });
+        response.extensions_mut().insert(ResponseMemory::by_pieces(&sending));
+        tokio::spawn(with_current_payer(async move {
+            let served = tokio::select! {
+                biased;
+                // The client has disconnected, perhaps during the wait for memory.
+                () = sender.closed() => Ok(()),
+                served = stream_range(&shared, &caller, range, &sending, &sender) => served,
+            };
+            if let Err(status) = served {
+                let _ = sender.send(Err(status)).await;
+            }
+        }));
+        Ok(response)
+    }
+
+    async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
+        self.0.put(&Credentials::of(&request), request.into_inner()).await.map(BuiltResponse::into_response)
+    }
+
+    async fn delete_range(
+        &self,
+        request: Request<DeleteRangeRequest>,
+    ) -> Result<Response<DeleteRangeResponse>, Status> {
+        self.0.delete_range(&Credentials::of(&request), request.into_inner()).await.map(BuiltResponse::into_response)
+    }
+
+    async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
+        self.0.txn(&Credentials::of(&request), request.into_inner()).await.map(BuiltResponse::into_response)
+    }
+
+    async fn compact(&self, request: Request<CompactionRequest>) -> Result<Response<CompactionResponse>, Status> {
+        self.0.compact(&Credentials::of(&request), request.into_inner()).await.map(Response::new)
+    }
+}
+
+/// A piece of a streamed range, and the memory that it holds until it is sent.
+type Piece = (RangeStreamResponse, Option<ResponseMemory>);
+
+/// The stream of pieces to the client. The next piece is taken from the channel only when the previous one is
+/// completely or nearly sent. The channel is bounded, so a slow client slows down the task that reads the range.
+pub struct Pieces {
+    pieces: mpsc::Receiver<Result<Piece, Status>>,
+    held: Option<ResponseMemory>,
+}
+
+impl Stream for Pieces {
+    type Item = Result<RangeStreamResponse, Status>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.held = None;
+        let piece = ready!(self.pieces.poll_recv(context));
+        Poll::Ready(piece.map(|piece| {
+            piece.map(|(piece, memory)| {
+                self.held = memory;
+                piece
+            })
+        }))
+    }
+}
+
+/// Streams a range piece by piece. All pieces are read at the same revision.
+async fn stream_range(
+    shared: &Shared,
+    caller: &Caller,
+    mut range: command::Range,
+    sending: &Arc<Sending>,
+    pieces: &mpsc::Sender<Result<Piece, Status>>,
+) -> Result<(), Status> {
+    if range.count_only {
+        let response = shared
+            .range_response(shared.replica.view.range(&range, &mut Claim::unbounded()).await.map_err(status_of_read)?);
+        shared.check_unchanged(caller)?;
+        let _ = pieces.send(Ok((RangeStreamResponse { range_response: Some(response) }, None))).await;
+        return Ok(());
+    }
+    let limit = range.limit;
+    let mut total = None;
+    let mut sent = 0;
+    // A request can name a sort target other than the key, as long as it names no sort order. etcd then sorts each
+    // piece by that target, and begins the next piece after the key that was sorted last. That key need not be the
+    // piece's highest, so keys may be skipped or repeated. This function does the same.
+    let sorted = range.sort_target != SortTarget::Key;
+    let mut keys = if sorted && limit < 0 { i64::MAX } else { STREAM_KEYS };
+    loop {
+        let left = if limit > 0 { limit - sent } else { i64::MAX };
+        range.limit = keys.min(left);
+        let mut attempt = shared.attempt(shared.memory.answers.claim_of(sending), status::TOO_MANY_REQUESTS);
+        let response = loop {
+            let page = shared.replica.view.range(&range, attempt.claim()).await.map_err(status_of_read)?;
+            if let Some(response) = attempt.finish(page).await.transpose() {
+                break response;
+            }
+        };
+        let response = match response {
+            // The piece is too large for a response, because its keys and values are much larger than those of the
+            // previous piece. Try again with half as many keys.
+            Err(status) if status.code() == Code::ResourceExhausted && range.limit > 1 && !sorted => {
+                keys = range.limit / 2;
+                continue;
+            }
+            response => response?,
+        };
+        shared.check_unchanged(caller)?;
+        let (page, memory) = (response.message, response.claim.finish(usize::MAX));
+        if range.revision <= 0 {
+            range.revision = page.revision;
+        }
+        let (revision, count) = *total.get_or_insert((page.revision, page.count));
+        sent += page.kvs.len() as i64;
+        let last = !page.more || (limit > 0 && sent >= limit);
+        if let Some(key) = page.kvs.last().map(|kv| &kv.key) {
+            range.key = [&key[..], &[0]].concat().into();
+        }
+        let mut response = RangeResponse { kvs: page.kvs, ..Default::default() };
+        let bytes = response.encoded_len();
+        if last {
+            response.header = Some(shared.header(revision));
+            response.count = if sorted && page.more {
+                let rest = command::Range { count_only: true, limit: 0, ..range.clone() };
+                sent + shared.replica.view.range(&rest, &mut Claim::unbounded()).await.map_err(status_of_read)?.count
+            } else if sorted {
+                sent
+            } else {
+                count
+            };
+            response.more = page.more;
+        }
+        let piece = RangeStreamResponse { range_response: Some(response) };
+        if pieces.send(Ok((piece, memory))).await.is_err() || last {
+            return Ok(());
+        }
+        let piece_bytes_max = shared.config.limits.request_bytes;
+        if bytes < piece_bytes_max / 2 {
+            keys = keys.saturating_mul(2);
+        } else if bytes > piece_bytes_max {
+            keys = (keys / 2).max(1);
+        }
+    }
+}

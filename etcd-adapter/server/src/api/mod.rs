@@ -1,0 +1,284 @@
+//! etcd's gRPC services. They translate requests into commands and reads, and results back into etcd's messages. The
+//! semantics of requests are implemented in the replicated state, not here.
+//!
+//! Wire types stay within this module. Errors get etcd's codes and messages in one place, [`status`].
+
+mod auth;
+pub(crate) mod calls;
+mod cluster;
+mod election;
+mod headers;
+mod health;
+mod kv;
+mod leadership;
+mod lease;
+mod lock;
+mod maintenance;
+mod quota;
+mod refusals;
+mod request_message;
+mod services;
+mod session;
+mod snapshot;
+pub mod status;
+mod unary;
+mod watch;
+mod watch_body;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use proto::etcd::ResponseHeader;
+use tokio::time::Instant;
+use tonic::Status;
+
+use etcd_http2::memory::{Budget, Claim, NoMemory};
+use etcd_replica::Replica;
+use etcd_replica::auth::Credentials;
+use etcd_replica::config::Config;
+use etcd_replica::env::{Drive, Env, Random};
+use etcd_replica::linearizable::Unconfirmed;
+use etcd_replica::metrics::slow_requests::{self, LogLimit};
+use etcd_replica::metrics::{Kind, Metrics};
+use etcd_replica::partitions::Partition;
+use etcd_replica::process::drain::Drain;
+use etcd_replica::proposal::{ProposeError, Share};
+use etcd_state::command::{self, Caller, Command, convert};
+use etcd_state::mvcc::{Reply, Revision};
+use refusals::Refusals;
+use status::{answer_of, status_of_invalid, status_of_read, status_of_refusal, unexpected};
+
+pub use auth::{Passwords, Tokens};
+pub use calls::Calls;
+pub use cluster::NOT_PROMOTED;
+pub use headers::is_malformed_binary;
+pub use services::{Services, is_of_service};
+pub use unary::Unary;
+
+/// Bytes that a gRPC message may have on top of the largest request.
+const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
+
+/// The state that all services of an adapter share: the replica, and what belongs to the process.
+pub struct Shared {
+    pub replica: Arc<Replica>,
+    pub(crate) config: Config,
+    pub(crate) calls: Arc<Calls>,
+    pub memory: Budget,
+    pub metrics: Arc<Metrics>,
+    pub(crate) tokens: Tokens,
+    local_tokens: auth::LocalTokens,
+    pub(crate) passwords: Passwords,
+    drive: Drive,
+    /// The rate limit of the log lines about failed logins.
+    failed_logins: Mutex<LogLimit>,
+    random: Random,
+    refusals: Refusals,
+}
+
+impl Shared {
+    pub(crate) fn new(
+        replica: Arc<Replica>,
+        config: &Config,
+        env: &Env,
+        memory: Budget,
+        metrics: Arc<Metrics>,
+    ) -> Shared {
+        Shared {
+            replica,
+            config: config.clone(),
+            calls: Arc::new(Calls::new(config.extensive_metrics)),
+            refusals: Refusals::new(memory.connections.bytes_max()),
+            memory,
+            metrics,
+            tokens: Tokens::new(config.auth.tokens.clone(), env.random.clone(), env.wall_clock.clone()),
+            local_tokens: auth::LocalTokens::new(&env.random),
+            passwords: Passwords::new(config.auth.bcrypt_cost, env.drive, env.random.clone()),
+            drive: env.drive,
+            failed_logins: Mutex::default(),
+            random: env.random.clone(),
+        }
+    }
+
+    pub fn header(&self, revision: Revision) -> ResponseHeader {
+        ResponseHeader {
+            cluster_id: self.replica.cluster_id,
+            member_id: self.replica.member_id.get().copied().unwrap_or_default(),
+            revision,
+            raft_term: self.raft_term(),
+        }
+    }
+
+    /// The term of the adapters' leader, numbered as in etcd, where the first leader has term 2.
+    pub fn raft_term(&self) -> u64 {
+        1 + self.replica.view.term()
+    }
+
+    pub fn message_bytes_max(&self) -> usize {
+        self.config.limits.request_bytes + MESSAGE_OVERHEAD_BYTES
+    }
+
+    /// Proposes a client's command. `bytes` is the length of the request.
+    ///
+    /// Only checks of the request itself may come before the permission check, because any other refusal tells the
+    /// client something about the store.
+    pub async fn propose(&self, client: &Credentials, command: Command, bytes: usize) -> Result<Reply, Status> {
+        command::validate(&command, self.config.limits.txn_ops).map_err(status_of_invalid)?;
+        if bytes > self.config.limits.request_bytes {
+            return Err(status::REQUEST_TOO_LARGE.into());
+        }
+        let in_force = self.replica.partitions.in_force();
+        let in_force = in_force.as_deref();
+        let partition = in_force.map(|in_force| in_force.of_command(&command));
+        let caller = self.admit(client, &command, bytes, in_force.zip(partition)).await?;
+        // Refuse a Txn that would visit too many keys. Apply would refuse it too, but by then the Txn would be in the
+        // journal, and would take space there until it is trimmed.
+        if let Command::Txn(txn) = &command
+            && txn.has_variable_cost()
+        {
+            self.replica.view.with_state(|state| state.check_budget(Some(&caller), txn)).map_err(status_of_refusal)?;
+        }
+        let is_write = matches!(Kind::of(&command), Some(Kind::Put | Kind::DeleteRange | Kind::Txn));
+        let user = caller.user.clone();
+        let growth = in_force.filter(|_| is_write).map(|in_force| in_force.growth(&command));
+        let reply = self.submit_in(partition, command, Some(caller)).await?;
+        if is_write && reply.result.is_ok() {
+            self.metrics.writers.count(client.name(&user), bytes);
+            if let Some((partition, growth)) = partition.zip(growth) {
+                partition.count_write();
+                growth.on_applied(&reply);
+            }
+        }
+        Ok(reply)
+    }
+
+    /// Like [`Shared::propose`], but without the checks of quota, validity and size. Permissions and alarms are still
+    /// checked.
+    pub async fn propose_as(&self, client: &Credentials, command: Command) -> Result<Reply, Status> {
+        let caller = self.may_propose(client, &command, false).await?;
+        self.submit(command, Some(caller)).await
+    }
+
+    /// Proposes a command and translates a failure into etcd's error.
+    async fn submit(&self, command: Command, caller: Option<Caller>) -> Result<Reply, Status> {
+        let in_force = self.replica.partitions.in_force();
+        let partition = in_force.as_deref().map(|in_force| in_force.of_command(&command));
+        self.submit_in(partition, command, caller).await
+    }
+
+    /// Like [`Shared::submit`], for a command whose partition is known. `None` if there are no partitions.
+    async fn submit_in(
+        &self,
+        partition: Option<&Partition>,
+        command: Command,
+        caller: Option<Caller>,
+    ) -> Result<Reply, Status> {
+        let (kind, key, began) = (Kind::of(&command), slow_requests::key(&command), Instant::now());
+        let is_renewal = matches!(command, Command::KeepAlive { .. });
+        let view = &self.replica.view;
+        let is_limited =
+            |caller: &Caller| view.has_auth() && view.with_state(|state| state.auth().check_root(caller).is_err());
+        let is_limited = caller.as_ref().is_some_and(is_limited);
+        let share = partition.map(|it| Share { name: it.name.clone(), is_essential: it.is_essential });
+        let outcome = self.replica.proposer.propose_for(command, caller, is_limited, share).await;
+        if let (Some(partition), Err(ProposeError::TooMany)) = (partition, &outcome) {
+            partition.count_overload();
+        }
+        if let Some(kind) = kind {
+            self.metrics.request(kind, outcome.is_ok(), began.elapsed(), &key);
+        }
+        outcome.map_err(|failed| match failed {
+            ProposeError::Timeout => status::TIMEOUT.into(),
+            ProposeError::OutOfSpace => status::NO_SPACE.into(),
+            ProposeError::TooLarge => status::REQUEST_TOO_LARGE.into(),
+            ProposeError::TooMany if is_renewal => status::too_many_renewals(),
+            ProposeError::TooMany => status::TOO_MANY_REQUESTS.into(),
+            ProposeError::Stopped => status::STOPPED.into(),
+            ProposeError::FailedOver => status::elsewhere(),
+        })
+    }
+
+    /// Linearizable read barrier (ReadIndex): waits until everything that was acknowledged before the call is visible
+    /// here.
+    pub async fn confirm(&self) -> Result<(), Status> {
+        self.replica.reads.confirm().await.map_err(|unconfirmed| match unconfirmed {
+            Unconfirmed::Timeout => status::TIMEOUT.into(),
+            Unconfirmed::TooMany => status::TOO_MANY_REQUESTS.into(),
+            Unconfirmed::Stopped => status::STOPPED.into(),
+            Unconfirmed::FailedOver => status::elsewhere(),
+        })
+    }
+
+    /// Starts building a response. `otherwise` is the error to return if the wait for memory times out.
+    fn attempt(&self, claim: Claim, otherwise: status::Known) -> Attempt {
+        Attempt { claim, otherwise, timeout: self.config.limits.request_timeout(), until: None }
+    }
+}
+
+/// Builds a response within the memory budget. The caller loops: it builds the response with [`Attempt::claim`], and
+/// passes it to [`Attempt::finish`]. If the budget was exhausted, `finish` drops the partial response and waits for
+/// memory, and the caller builds the response again.
+struct Attempt {
+    claim: Claim,
+    otherwise: status::Known,
+    timeout: Duration,
+    /// Deadline for the wait for memory. Set by the first wait, because most responses never wait.
+    until: Option<Instant>,
+}
+
+impl Attempt {
+    /// Resets the claim and returns it, for building the response from scratch.
+    fn claim(&mut self) -> &mut Claim {
+        self.claim.restart();
+        &mut self.claim
+    }
+
+    /// Completes the response. If the claim was refused, waits until the memory is available and returns `None`. The
+    /// caller must then build the response again.
+    async fn finish<T>(&mut self, message: T) -> Result<Option<BuiltResponse<T>>, Status> {
+        if !self.claim.is_refused() {
+            let claim = std::mem::replace(&mut self.claim, Claim::unbounded());
+            return Ok(Some(BuiltResponse { message, claim }));
+        }
+        drop(message);
+        let until = *self.until.get_or_insert_with(|| Instant::now() + self.timeout);
+        self.claim.wait(until).await.map_err(|no_memory| match no_memory {
+            NoMemory::Timeout => Status::from(self.otherwise),
+            // Halve both numbers, because they are sizes of claims, and the error must state lengths of responses. A
+            // response claims twice its length while it is built.
+            NoMemory::TooLarge { bytes, bytes_max } => status::answer_too_large(bytes / 2, bytes_max / 2),
+        })?;
+        Ok(None)
+    }
+}
+
+/// A response message, with the claim on the memory that it uses.
+pub struct BuiltResponse<T> {
+    pub message: T,
+    claim: Claim,
+}
+
+impl<T> BuiltResponse<T> {
+    /// A message that is too short to be charged to the memory budget.
+    fn free(message: T) -> BuiltResponse<T> {
+        BuiltResponse { message, claim: Claim::unbounded() }
+    }
+
+    fn map<U>(self, change: impl FnOnce(T) -> U) -> BuiltResponse<U> {
+        BuiltResponse { message: change(self.message), claim: self.claim }
+    }
+
+    /// The response for tonic. It holds the claimed memory until it is sent.
+    fn into_response(self) -> tonic::Response<T> {
+        let mut response = tonic::Response::new(self.message);
+        if let Some(memory) = self.claim.finish(usize::MAX) {
+            response.extensions_mut().insert(memory);
+        }
+        response
+    }
+}
+
+/// The drain of the request's connection. It tells a long-running call when to end because of a shutdown or a failover.
+fn drain_of<T>(request: &tonic::Request<T>) -> Drain {
+    request.extensions().get().cloned().unwrap_or_default()
+}

@@ -1,0 +1,105 @@
+//! Admission: refuses writes when a quota is reached or the store is short of disk space, and guards the partition
+//! table. Without partitions there is one quota, which raises the NOSPACE alarm. A partition's quota raises none.
+
+use etcd_replica::auth::Credentials;
+use etcd_replica::partitions::{self, DELETED_KEYS_MAX, InForce, Partition, Source, TableWrites};
+use tonic::Status;
+
+use super::{Shared, status};
+use etcd_state::command::{self, Caller, Command};
+
+impl Shared {
+    /// Checks the client's permissions, and then the space. Returns the caller on whose behalf the command is to be
+    /// proposed, with the mark of an essential command. `bytes` is the length of the request. `in_force` is the table,
+    /// with the command's partition.
+    pub(super) async fn admit(
+        &self,
+        client: &Credentials,
+        command: &Command,
+        bytes: usize,
+        in_force: Option<(&InForce, &Partition)>,
+    ) -> Result<Caller, Status> {
+        let table = TableWrites::of(command);
+        let is_essential = match in_force {
+            Some((_, partition)) => partition.is_essential,
+            // A store that is full must take its first table, because a table is a way to raise the quota.
+            None => !table.puts.is_empty() && !table.has_others,
+        };
+        let caller = self.may_propose(client, command, is_essential).await?;
+        self.check_table(client, &table).await?;
+        match in_force {
+            Some((in_force, _)) if self.is_refused(command, in_force) => {
+                if !is_essential {
+                    self.refusals.wait_for_turn(bytes).await;
+                }
+                return Err(status::NO_SPACE.into());
+            }
+            Some(_) => self.check_deleted_keys(command)?,
+            None if is_essential => {}
+            None => self.check_quota(command)?,
+        }
+        let heals = || is_essential && partitions::only_frees_space(command);
+        if self.replica.lacks_space(is_essential) && command::quota_cost(command) > 0 && !heals() {
+            return Err(status::NO_SPACE.into());
+        }
+        Ok(caller)
+    }
+
+    /// Only root may change the table, whatever the permissions on its key, because it holds all users' quotas.
+    async fn check_table(&self, client: &Credentials, table: &TableWrites<'_>) -> Result<(), Status> {
+        let view = &self.replica.view;
+        if !table.puts.is_empty() {
+            self.check_root(client).await?;
+        } else if table.deletes && view.has_auth() {
+            // Without a table, a range that covers its key is an ordinary one. Catch up first, because another adapter
+            // may just have set the table.
+            self.confirm().await?;
+            if matches!(partitions::source(view), Source::Key(_)) {
+                self.check_root(client).await?;
+            }
+        }
+        table.validate().map_err(|why| status::invalid_table(&why))
+    }
+
+    /// Whether a full partition refuses the command. Counts the refusal.
+    fn is_refused(&self, command: &Command, in_force: &InForce) -> bool {
+        let view = &self.replica.view;
+        let exists = |key: &[u8]| view.with_state(|state| state.index().live_version(key).is_some());
+        in_force.refusing(command, exists).inspect(|partition| partition.count_refusal()).is_some()
+    }
+
+    fn check_deleted_keys(&self, command: &Command) -> Result<(), Status> {
+        let view = &self.replica.view;
+        let keys =
+            partitions::deleted_keys(command, |range| view.with_state(|state| state.index().live_in(range).keys));
+        if keys > DELETED_KEYS_MAX { Err(status::too_many_deleted(keys, DELETED_KEYS_MAX)) } else { Ok(()) }
+    }
+
+    /// Refuses writes over the quota. The first refused write raises the NOSPACE alarm, unless compacted revisions are
+    /// still being deleted. In that case the deletion will free space, so the shortage is temporary and affects only
+    /// this adapter. An alarm would then be out of proportion, because it stops writes on all adapters until an
+    /// operator disarms it.
+    fn check_quota(&self, command: &Command) -> Result<(), Status> {
+        let cost = command::quota_cost(command);
+        if cost == 0 {
+            return Ok(());
+        }
+        let is_over = |bytes: u64| self.config.limits.quota_bytes.is_some_and(|quota| bytes + cost >= quota);
+        if is_over(self.replica.view.logical_bytes()) {
+            // The view's size is a copy that is cheap to read, but it may be too high, because compacted rows are
+            // deleted in the background. So check the state's exact size before refusing.
+            let (bytes, will_shrink) =
+                self.replica.view.with_state(|state| (state.logical_bytes(), state.will_shrink()));
+            if is_over(bytes) {
+                // A table that is applied, but was not in force for this command, may allow this size.
+                let handle = &self.replica.partitions;
+                let is_read = partitions::source(&self.replica.view) == handle.source();
+                if !will_shrink && is_read && handle.in_force().is_none() {
+                    self.replica.raise_no_space();
+                }
+                return Err(status::NO_SPACE.into());
+            }
+        }
+        Ok(())
+    }
+}

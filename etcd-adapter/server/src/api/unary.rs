@@ -1,0 +1,223 @@
+//! Fast path for the unary calls of KV and Lease, which make up most calls. It turns the request bytes into the
+//! response bytes without creating a task, a body or a header map.
+//!
+//! [`Services::call`] is the general path, and handles every call that the fast path declines. Both paths have the same
+//! semantics, metrics and errors.
+
+use std::future::Future;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{BufMut, Bytes};
+use etcd_http2::Fields;
+use etcd_replica::auth::{Credentials, token_of};
+use futures::future::BoxFuture;
+use prost::Message;
+use proto::codec::{self, ELEMENT_BYTES, TXN_OPERATIONS_MAX};
+use proto::etcd::{LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest};
+use tokio::time::{Instant, timeout_at};
+use tonic::{Code, Status};
+
+use super::{BuiltResponse, Services, Shared, calls, headers, status};
+
+/// Longest token that the fast path handles, in bytes. The fast path keeps a copy of the token and does not charge it
+/// to the memory budget, so the copy must be small.
+const TOKEN_BYTES_MAX: usize = 4 << 10;
+
+/// A unary call, as parsed from its headers.
+#[derive(Debug, Clone)]
+pub struct Unary {
+    method: Method,
+    /// Index of this method in the per-method call metrics.
+    metrics: Option<usize>,
+    leader_required: bool,
+    /// Index of the client's version in [`calls::Clients`].
+    client: usize,
+    /// The client's timeout for the call.
+    timeout: Option<Duration>,
+    /// The client's token.
+    token: Option<Arc<str>>,
+}
+
+impl Unary {
+    /// Bytes of memory that decoding the message takes, in addition to the message itself. Of the fast path's requests,
+    /// only a Txn has repeated fields. A Txn with too many operations is not decoded.
+    pub fn decoded_bytes(&self, message: &[u8]) -> usize {
+        let operations = if matches!(self.method, Method::Txn) { codec::operations(message) } else { 0 };
+        if operations > TXN_OPERATIONS_MAX { 0 } else { operations * ELEMENT_BYTES }
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Method {
+    Range,
+    Put,
+    DeleteRange,
+    Txn,
+    Compact,
+    Grant,
+    Revoke,
+    TimeToLive,
+    Leases,
+}
+
+fn method(path: &str) -> Option<Method> {
+    Some(match path {
+        "/etcdserverpb.KV/Range" => Method::Range,
+        "/etcdserverpb.KV/Put" => Method::Put,
+        "/etcdserverpb.KV/DeleteRange" => Method::DeleteRange,
+        "/etcdserverpb.KV/Txn" => Method::Txn,
+        "/etcdserverpb.KV/Compact" => Method::Compact,
+        "/etcdserverpb.Lease/LeaseGrant" => Method::Grant,
+        "/etcdserverpb.Lease/LeaseRevoke" => Method::Revoke,
+        "/etcdserverpb.Lease/LeaseTimeToLive" => Method::TimeToLive,
+        "/etcdserverpb.Lease/LeaseLeases" => Method::Leases,
+        _ => return None,
+    })
+}
+
+impl Services {
+    /// Parses the headers of a unary call. Returns `None`, which leaves the call to [`Services::call`], if the fast
+    /// path does not handle the method, or if a header is malformed or needs special handling, such as compression.
+    pub fn unary(&self, fields: &Fields) -> Option<Unary> {
+        let (mut found, mut is_grpc, mut leader_required, mut version) = (None, false, false, None);
+        let (mut timeout, mut token) = (None, None);
+        for (name, value) in fields.iter() {
+            match name {
+                b":path" => found = std::str::from_utf8(value).ok().and_then(|path| Some((path, method(path)?))),
+                b":method" if value != b"POST" => return None,
+                b"content-type" => is_grpc = headers::is_grpc(value),
+                b"grpc-encoding" if value != b"identity" => return None,
+                b"client-api-version" if !value.iter().all(|byte| matches!(byte, b' '..=b'~' | b'\t')) => return None,
+                b"client-api-version" => version = Some(value),
+                b"grpc-timeout" => timeout = Some(calls::timeout(value)?),
+                name if headers::is_malformed_binary(name, value) => return None,
+                b"hasleader" => leader_required |= value == b"true",
+                b"token" if value.len() > TOKEN_BYTES_MAX => return None,
+                b"token" if token.is_none() => token = Some(token_of(value)),
+                b"authorization" | b"grpcgateway-accept" => return None,
+                _ => {}
+            }
+        }
+        let (path, method) = found.filter(|_| is_grpc && !self.shared.replica.is_offline)?;
+        let client = self.shared.calls.clients.of(version);
+        Some(Unary { method, metrics: calls::method(path), leader_required, client, timeout, token })
+    }
+
+    pub fn message_bytes_max(&self) -> usize {
+        self.shared.message_bytes_max()
+    }
+
+    /// Answers a request message. `message` comes without gRPC's length prefix, whereas the response includes the
+    /// prefix.
+    pub fn answer(
+        &self,
+        mut call: Unary,
+        connection: Credentials,
+        message: Bytes,
+    ) -> BoxFuture<'static, Result<etcd_http2::Answer, Status>> {
+        let shared = self.shared.clone();
+        let client = Credentials { token: call.token.take(), ..connection };
+        match call.method {
+            Method::Range => {
+                respond(shared, call, message, async move |shared, request| shared.range(&client, request).await)
+            }
+            Method::Put => {
+                respond(shared, call, message, async move |shared, request| shared.put(&client, request).await)
+            }
+            Method::DeleteRange => {
+                respond(shared, call, message, async move |shared, request| shared.delete_range(&client, request).await)
+            }
+            Method::Txn => {
+                respond(shared, call, message, async move |shared, request| shared.txn(&client, request).await)
+            }
+            Method::Compact => respond(shared, call, message, async move |shared, request| {
+                shared.compact(&client, request).await.map(BuiltResponse::free)
+            }),
+            Method::Grant => respond(shared, call, message, async move |shared, request: LeaseGrantRequest| {
+                shared.grant(&client, request.id, request.ttl).await.map(BuiltResponse::free)
+            }),
+            Method::Revoke => respond(shared, call, message, async move |shared, request: LeaseRevokeRequest| {
+                shared.revoke(&client, request.id).await.map(BuiltResponse::free)
+            }),
+            Method::TimeToLive => {
+                respond(shared, call, message, async move |shared, request| shared.time_to_live(&client, request).await)
+            }
+            Method::Leases => respond(shared, call, message, async move |shared, _: LeaseLeasesRequest| {
+                shared.all_leases(&client).await
+            }),
+        }
+    }
+}
+
+fn respond<Request, Response, Running>(
+    shared: Arc<Shared>,
+    call: Unary,
+    message: Bytes,
+    run: impl FnOnce(Arc<Shared>, Request) -> Running + Send + 'static,
+) -> BoxFuture<'static, Result<etcd_http2::Answer, Status>>
+where
+    Request: Message + Default + 'static,
+    Response: Message,
+    Running: Future<Output = Result<BuiltResponse<Response>, Status>> + Send,
+{
+    Box::pin(async move {
+        let started = shared.calls.begun(call.metrics, call.timeout);
+        shared.calls.clients.unary(call.client);
+        let deadline = started.deadline();
+        let answer = match decode(&shared, call, message) {
+            // The future is large, so pin it here and pass only a reference. If `within` took the future by value, it
+            // would hold and move three copies.
+            Ok(request) => within(deadline, pin!(run(shared, request))).await.and_then(encode),
+            Err(status) => Err(status),
+        };
+        started.ended(answer.as_ref().map_or_else(Status::code, |_| Code::Ok));
+        answer
+    })
+}
+
+/// Enforces the client's deadline, and does not start a call whose deadline has passed. A write that times out may
+/// still take effect.
+async fn within<T>(deadline: Option<Instant>, running: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    match deadline {
+        None => running.await,
+        Some(deadline) if deadline <= Instant::now() => Err(status::deadline_exceeded()),
+        Some(deadline) => timeout_at(deadline, running).await.unwrap_or_else(|_| Err(status::deadline_exceeded())),
+    }
+}
+
+fn decode<Request: Message + Default + 'static>(
+    shared: &Shared,
+    call: Unary,
+    message: Bytes,
+) -> Result<Request, Status> {
+    if !matches!(call.method, Method::Range) && shared.replica.is_learner() {
+        return Err(status::NOT_SUPPORTED_FOR_LEARNER.into());
+    }
+    if call.leader_required && !shared.replica.has_leader() {
+        return Err(shared.no_leader());
+    }
+    codec::decode_etcd(message)
+}
+
+/// Encodes a response, and keeps only the memory that the encoded message needs.
+fn encode(BuiltResponse { message, claim }: BuiltResponse<impl Message>) -> Result<etcd_http2::Answer, Status> {
+    let mut bytes = Vec::new();
+    write_message(&message, &mut bytes)?;
+    drop(message);
+    Ok(etcd_http2::Answer { held: claim.finish(bytes.len()), message: bytes.into() })
+}
+
+/// Appends a message with gRPC's prefix: the compression flag (off), then the length.
+pub(super) fn write_message(message: &impl Message, out: &mut Vec<u8>) -> Result<(), Status> {
+    let length = message.encoded_len();
+    let Ok(prefix) = u32::try_from(length) else {
+        return Err(status::answer_too_large(length, u32::MAX as usize));
+    };
+    out.reserve(5 + length);
+    out.put_u8(0);
+    out.put_u32(prefix);
+    message.encode_raw(out);
+    Ok(())
+}

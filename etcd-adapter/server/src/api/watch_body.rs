@@ -1,0 +1,119 @@
+//! Encodes the responses of a watch stream, each chunk into a buffer of its own. tonic's encoder would keep the buffer
+//! of the largest response for the life of the stream.
+//!
+//! Streams share their events, but encoding makes a copy for each stream. So a large response waits for a reservation
+//! first, and keeps it until it is sent. A stream that keeps it for too long while others wait is ended.
+
+use std::sync::Arc;
+use std::task::{Poll, Wake, ready};
+
+use bytes::Bytes;
+use etcd_http2::memory::{Charge, ChargedBytes, Charges, PoolShare, Sending};
+use etcd_replica::watch::Frame;
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use futures::{FutureExt, StreamExt};
+use http::HeaderMap;
+use http_body_util::StreamBody;
+use prost::Message;
+use tonic::Status;
+use tonic::body::Body;
+
+use super::unary::write_message;
+
+/// Queued responses are joined into one chunk until it has this many bytes.
+const CHUNK_BYTES: usize = 32 << 10;
+/// A response above this many bytes needs a reservation. Smaller ones count only against the connection's share.
+const UNRESERVED_BYTES_MAX: usize = 128 << 10;
+
+/// The responses of a stream, each with its share of the memory for events.
+pub type Responses = BoxStream<'static, (Result<Frame, Status>, PoolShare)>;
+
+/// Ends the stream when its reservation is evicted.
+struct GiveUp(Arc<Sending>);
+
+impl Wake for GiveUp {
+    fn wake(self: Arc<Self>) {
+        self.0.give_up();
+    }
+}
+
+pub fn body(mut responses: Responses, charges: Charges, sending: Arc<Sending>) -> Body {
+    // The large response that waits for its reservation.
+    let mut large: Option<BoxFuture<'static, Result<Bytes, Status>>> = None;
+    // The status of the call, once it is known, and whether it was sent.
+    let (mut end, mut has_ended) = (None::<Status>, false);
+    let frames = futures::stream::poll_fn(move |context| {
+        let mut chunk = Vec::new();
+        while end.is_none()
+            && large.is_none()
+            && chunk.len() < CHUNK_BYTES
+            && let Poll::Ready(response) = responses.poll_next_unpin(context)
+        {
+            match response {
+                Some((Ok(frame), counted)) if frame.encoded_len() > UNRESERVED_BYTES_MAX => {
+                    let charge = charges.begin(Arc::new(GiveUp(sending.clone())).into());
+                    large = Some(encode_large(frame, counted, charge).boxed());
+                }
+                Some((response, _)) => end = response.and_then(|frame| write_message(&frame, &mut chunk)).err(),
+                None => end = Some(Status::ok("")),
+            }
+        }
+        if !chunk.is_empty() {
+            return Poll::Ready(Some(Ok(http_body::Frame::data(Bytes::from(chunk)))));
+        }
+        if let Some(encoding) = &mut large {
+            let encoded = ready!(encoding.poll_unpin(context));
+            large = None;
+            match encoded {
+                Ok(chunk) => return Poll::Ready(Some(Ok(http_body::Frame::data(chunk)))),
+                Err(status) => end = Some(status),
+            }
+        }
+        let Some(status) = &end else { return Poll::Pending };
+        if std::mem::replace(&mut has_ended, true) {
+            return Poll::Ready(None);
+        }
+        let mut trailers = HeaderMap::new();
+        Poll::Ready(Some(status.add_header(&mut trailers).map(|()| http_body::Frame::trailers(trailers))))
+    });
+    Body::new(StreamBody::new(frames))
+}
+
+/// `_counted` keeps the events counted during the wait.
+async fn encode_large(frame: Frame, _counted: PoolShare, charge: Charge) -> Result<Bytes, Status> {
+    charge.reserve(frame.encoded_len()).await;
+    let mut message = Vec::new();
+    write_message(&frame, &mut message)?;
+    Ok(Bytes::from_owner(ChargedBytes(message.into(), charge)))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use etcd_http2::memory::Budget;
+    use http_body_util::BodyExt;
+    use tokio::time::timeout;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn unsent_copies_of_a_large_event_are_bounded_in_memory_and_time() {
+        const MIB: usize = 1 << 20;
+        let budget = Budget::new(12 * MIB);
+        let stream = || {
+            let frame = Frame { events: vec![vec![0; MIB].into()], ..Default::default() };
+            let responses = futures::stream::iter([(Ok(frame), budget.watches.count(MIB))]).boxed();
+            let sending = Arc::<Sending>::default();
+            (body(responses, budget.watch_copies.charges(None), sending.clone()), sending)
+        };
+        let ((mut unread, of_unread), (mut other, of_other)) = (stream(), stream());
+        let unsent = unread.frame().await;
+        assert!(timeout(Duration::from_secs(5), other.frame()).await.is_err(), "both copies exist at once");
+        assert!(of_unread.is_lost() && !of_other.is_lost());
+        drop(unsent);
+        assert!(other.frame().await.unwrap().unwrap().into_data().unwrap().len() > MIB);
+        assert_eq!(other.frame().await.unwrap().unwrap().into_trailers().unwrap()["grpc-status"], "0");
+    }
+}

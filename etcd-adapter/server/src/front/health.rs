@@ -1,0 +1,295 @@
+//! Answers health checks and metrics requests, even while the adapter is still starting.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::{Duration, SystemTime};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use etcd_replica::apply::ApplyStatus;
+use etcd_replica::auth::Credentials;
+use etcd_replica::boot::progress::{Progress, Step};
+use etcd_replica::env::DataDirectory;
+use etcd_replica::failover::supervisor_stats;
+use etcd_replica::linearizable::Unconfirmed;
+use etcd_replica::metrics::Metrics;
+use etcd_replica::metrics::writers::WriteCounts;
+use etcd_replica::partitions::{InForce, Origin, Partition};
+use journal_service::metrics::Page;
+use parking_lot::Mutex;
+use proto::Trouble;
+use tokio::time::{Instant, timeout};
+
+use super::capacity::{self, Capacity};
+use super::metrics;
+use super::pages::{Check, HealthSource};
+use crate::api::Shared;
+use etcd_state::command::{AlarmKind, Command};
+use etcd_state::mvcc::{Member, State, Usage, leading_parts};
+
+/// How long before a certificate expires the operator is warned.
+const CERTIFICATE_WARNING: Duration = Duration::from_secs(14 * 24 * 60 * 60);
+
+/// The answers to health checks and metrics requests.
+#[derive(Default)]
+pub struct Health {
+    pub metrics: Arc<Metrics>,
+    pub progress: Arc<Progress>,
+    pub data_directory: Option<Arc<dyn DataDirectory>>,
+    /// The store, while it is handed out without a journal.
+    pub offline: Mutex<Weak<Shared>>,
+    /// Set once clients can be served.
+    pub shared: OnceLock<Arc<Shared>>,
+}
+
+impl Health {
+    /// Why a running adapter that has lost its journal cannot continue its cluster.
+    fn refusal(&self, shared: &Shared) -> Option<String> {
+        match self.progress.step() {
+            Step::Refused(why) if shared.replica.has_lost_journal() => Some(why),
+            _ => None,
+        }
+    }
+
+    /// The current troubles (conditions that need an operator), as far as this adapter knows them without asking the
+    /// journal.
+    pub fn troubles(&self) -> BTreeSet<Trouble> {
+        let stats = supervisor_stats::stats();
+        let certificates = self.metrics.certificates.all();
+        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let soon = (now + CERTIFICATE_WARNING).as_secs() as i64;
+        let mut all = vec![
+            (Trouble::CERTIFICATE_EXPIRES, certificates.iter().any(|(_, certificate)| certificate.ends < soon)),
+            (Trouble::RELOAD_FAILED, certificates.iter().any(|(_, certificate)| certificate.reload_failed)),
+            (Trouble::ENDS_AT_ONE_POSITION, stats.is_some_and(|stats| stats.at_one_place > 1)),
+            (Trouble::SUPERVISOR_HANGS, supervisor_stats::is_silent()),
+        ];
+        match self.shared.get() {
+            None => all.push((self.progress.step().trouble(), true)),
+            Some(shared) => {
+                let ApplyStatus { disagrees, stopped_by_level, .. } = *shared.replica.apply_status.lock();
+                let has_alarm = |kind| shared.replica.view.has_alarm(kind);
+                let is_full = has_alarm(AlarmKind::NoSpace)
+                    || shared.replica.journal_alarm().is_some()
+                    || shared.replica.is_below_reserve();
+                let in_force = shared.replica.partitions.in_force();
+                let partitions = in_force.as_deref().map_or(&[][..], InForce::all);
+                let is_near = |bytes: u64, quota: Option<u64>| quota.is_some_and(|quota| bytes > quota / 10 * 8);
+                let is_near_quota = if in_force.is_some() {
+                    partitions.iter().any(|partition| is_near(partition.size().bytes, partition.quota))
+                } else {
+                    is_near(shared.replica.view.logical_bytes(), shared.config.limits.quota_bytes)
+                };
+                let is_invalid = in_force.as_ref().is_some_and(|it| matches!(it.origin, Origin::Invalid(_)));
+                // `NO_STANDBY` is reported only while the journal answers. Without the journal no standby adapter can
+                // be ready, so `NO_STANDBY` would only repeat `NO_JOURNAL`.
+                let has_journal = shared.replica.has_leader();
+                all.extend([
+                    (Trouble::NO_JOURNAL, !has_journal),
+                    (Trouble::CANNOT_CONTINUE, self.refusal(shared).is_some()),
+                    (Trouble::STALE, shared.replica.is_behind()),
+                    (Trouble::UPGRADE_NEEDED, stopped_by_level.is_some()),
+                    (Trouble::DISAGREES, disagrees.is_some() || has_alarm(AlarmKind::Corrupt)),
+                    (Trouble::NO_SPACE, is_full),
+                    (Trouble::QUOTA, is_near_quota),
+                    (Trouble::PARTITION_FULL, partitions.iter().any(Partition::is_full)),
+                    (Trouble::PARTITION_TABLE, is_invalid),
+                    (Trouble::FAILED_OVER, shared.replica.proposer.is_failed_over()),
+                    (Trouble::TIER_USAGE, !capacity::nearly_used(shared).is_empty()),
+                    (Trouble::NO_STANDBY, has_journal && stats.is_some_and(|stats| stats.standby_adapters == 0)),
+                ]);
+            }
+        }
+        all.into_iter().filter_map(|(trouble, is_there)| is_there.then_some(trouble)).collect()
+    }
+}
+
+#[async_trait]
+impl HealthSource for Health {
+    async fn check(&self, check: Check) -> Result<(), String> {
+        let Some(shared) = self.shared.get() else {
+            // While the adapter is starting, the checks listed below pass, and all others fail.
+            return match check {
+                Check::Applying | Check::NoSpaceAlarm | Check::CorruptAlarm | Check::NonLearner => Ok(()),
+                Check::SerializableRead | Check::Level => Ok(()),
+                _ => {
+                    let step = self.progress.step();
+                    Err(format!("{}: {step}", step.trouble()))
+                }
+            };
+        };
+        let apply_status = *shared.replica.apply_status.lock();
+        match check {
+            Check::Applying => match shared.replica.stuck_for() {
+                Some(stuck_for) => {
+                    Err(format!("{}: nothing was applied for {} s", Trouble::STALE, stuck_for.as_secs()))
+                }
+                None => Ok(()),
+            },
+            // A differing state hash fails this check only if this adapter is `doubtful`, which means that no majority
+            // of the adapters shares its hash. Otherwise one corrupt adapter would make all adapters fail the check.
+            Check::DataCorruption => match apply_status.disagrees.filter(|_| apply_status.doubtful) {
+                Some(position) => {
+                    Err(format!("{}: another adapter has another state at {position}", Trouble::DISAGREES))
+                }
+                None => {
+                    if shared.replica.view.has_alarm(AlarmKind::Corrupt) {
+                        Err(format!("{}: alarm activated: CORRUPT", Trouble::DISAGREES))
+                    } else {
+                        Ok(())
+                    }
+                }
+            },
+            Check::SerializableRead => match shared.replica.view.broken() {
+                Some(why) => Err(format!("{}: the store cannot be read: {why}", Trouble::RESTARTS)),
+                None => Ok(()),
+            },
+            Check::Level => match apply_status.stopped_by_level {
+                Some(level) => Err(format!("{}: an entry needs level {level}", Trouble::UPGRADE_NEEDED)),
+                None => Ok(()),
+            },
+            Check::LinearizableRead => {
+                if let Some(why) = self.refusal(shared) {
+                    return Err(format!("{}: {why}", Trouble::CANNOT_CONTINUE));
+                }
+                let began = Instant::now();
+                let (trouble, why) = match timeout(Duration::from_secs(2), shared.replica.reads.confirm()).await {
+                    Ok(Ok(())) => return Ok(()),
+                    Ok(Err(Unconfirmed::FailedOver)) => (Trouble::FAILED_OVER, "another adapter serves the clients"),
+                    Ok(Err(Unconfirmed::Stopped)) => (Trouble::STOPPING, "this adapter is stopping"),
+                    Ok(Err(Unconfirmed::TooMany)) => (Trouble::NO_JOURNAL, "too many reads wait for the journal"),
+                    Ok(Err(Unconfirmed::Timeout)) | Err(_) => {
+                        if shared.replica.reads.last_answer().is_some_and(|answer| answer.at > began) {
+                            (Trouble::STALE, "entries that the journal has are not applied yet")
+                        } else {
+                            (Trouble::NO_JOURNAL, "the journal does not answer")
+                        }
+                    }
+                };
+                Err(format!("{trouble}: {why}"))
+            }
+            // etcd's message, word for word.
+            Check::NonLearner => {
+                if shared.replica.is_learner() {
+                    Err("not supported for learner".into())
+                } else {
+                    Ok(())
+                }
+            }
+            Check::Leader => {
+                if shared.replica.has_leader() {
+                    Ok(())
+                } else {
+                    Err("no leader".into())
+                }
+            }
+            Check::NoSpaceAlarm => {
+                if shared.replica.view.has_alarm(AlarmKind::NoSpace) || shared.replica.journal_alarm().is_some() {
+                    Err("NOSPACE".into())
+                } else {
+                    Ok(())
+                }
+            }
+            Check::CorruptAlarm => {
+                if shared.replica.view.has_alarm(AlarmKind::Corrupt) {
+                    Err("CORRUPT".into())
+                } else {
+                    Ok(())
+                }
+            }
+        }
+    }
+
+    fn hash(&self) -> String {
+        let shared = self.shared.get().cloned().or_else(|| self.offline.lock().upgrade());
+        let Some(shared) = shared else { return "null".into() };
+        let ApplyStatus { applied, hash, flushed, disagrees, .. } = *shared.replica.apply_status.lock();
+        let page = serde_json::json!({
+            "name": shared.config.name,
+            "member": format!("{:x}", shared.replica.member_id.get().copied().unwrap_or_default()),
+            "applied": applied.0,
+            "flushed": flushed.0,
+            "revision": shared.replica.view.revision(),
+            "hash": format!("{hash:032x}"),
+            "disagrees_at": disagrees.map(|position| position.0),
+        });
+        page.to_string()
+    }
+
+    async fn usage(&self, client: &Credentials, prefix: &str) -> Result<String, String> {
+        let shared = self.shared.get().ok_or("this adapter does not serve yet")?;
+        if shared.replica.view.has_auth() {
+            check_root(shared, client).await?;
+        }
+        let prefix = Bytes::copy_from_slice(prefix.as_bytes());
+        let usage = shared.replica.view.with_state(|state| state.index().usage(&prefix));
+        let counted = shared.metrics.changes.all();
+        let below = |part: &[u8]| {
+            let changes = counted.iter().filter(|(counted, _)| counted.starts_with(part));
+            changes.map(|(_, count)| count).sum::<u64>()
+        };
+        // One item of `usage` may have the prefix itself as its `part`. That item stands for the keys that belong to no
+        // other item. `below(prefix)` counts the changes of all items, so subtract those of the other items.
+        let of_others: u64 = usage.iter().filter(|usage| usage.part != prefix).map(|usage| below(&usage.part)).sum();
+        let changes = |usage: &Usage| below(&usage.part) - if usage.part == prefix { of_others } else { 0 };
+        // Changes are counted only by the first two path segments of the keys. Each item is one segment longer than the
+        // prefix, so the items have counts only if the prefix has at most one segment.
+        let are_counted = prefix == leading_parts(&prefix, 1);
+        let part = |usage: &Usage| {
+            serde_json::json!({
+                "part": String::from_utf8_lossy(&usage.part),
+                "keys": usage.keys,
+                "bytes": usage.bytes,
+                "versions": usage.versions,
+                "changes": are_counted.then(|| changes(usage)),
+            })
+        };
+        let clients = shared.metrics.writers.all();
+        let client = |(client, written): &(Box<str>, WriteCounts)| {
+            let WriteCounts { writes, bytes } = written;
+            serde_json::json!({ "client": client, "writes": writes, "bytes": bytes })
+        };
+        let parts: Vec<_> = usage.iter().map(part).collect();
+        let clients: Vec<_> = clients.iter().map(client).collect();
+        Ok(serde_json::json!({ "parts": parts, "clients": clients }).to_string())
+    }
+
+    async fn capacity(&self, client: &Credentials) -> Result<String, String> {
+        let shared = self.shared.get().ok_or("this adapter does not serve yet")?;
+        // The page names all tenants, and shows what each of them does.
+        check_root(shared, client).await?;
+        let page = Capacity::of(shared).map_err(|error| format!("cannot measure the store's file system: {error}"))?;
+        serde_json::to_string(&page).map_err(|error| error.to_string())
+    }
+
+    async fn raise_level(&self, client: &Credentials, level: u32) -> Result<u32, String> {
+        let shared = self.shared.get().ok_or("this adapter does not serve yet")?;
+        check_root(shared, client).await?;
+        // Apply decides, so the level cannot pass a member that has just stopped or gone back.
+        let reply = shared.propose_as(client, Command::RaiseLevel { level }).await;
+        let reply = reply.map_err(|status| format!("the rise is not confirmed: {}", status.message()))?;
+        reply.result.map_err(|refusal| format!("the rise is refused: {refusal:?}"))?;
+        shared.replica.view.with_state(|state| level_reached(state, level))
+    }
+
+    fn metrics(&self, page: &mut Page, with_users: bool) {
+        metrics::write(page, self, with_users);
+    }
+}
+
+/// The level in force if it is at least `level`. Otherwise names the members that hold it back.
+fn level_reached(state: &State, level: u32) -> Result<u32, String> {
+    if state.level() >= level {
+        return Ok(state.level());
+    }
+    let obstacle = |member: &Member| match state.level_of(member) {
+        None => Some(format!("\n{} ({:x}) is down: start it, or remove the member", member.name, member.id)),
+        Some(supported) => (supported < level).then(|| format!("\n{} supports only level {supported}", member.name)),
+    };
+    Err(format!("the level stays at {}{}", state.level(), state.members().filter_map(obstacle).collect::<String>()))
+}
+
+async fn check_root(shared: &Shared, client: &Credentials) -> Result<(), String> {
+    let is_root = shared.check_root(client).await;
+    is_root.map_err(|status| format!("this page needs a user with the role root: {}", status.message()))
+}

@@ -1,0 +1,94 @@
+//! An adapter that is offline: it has a store, but no journal to run on. Its store may be the last copy of the data, so
+//! the adapter hands it out. It answers Status and Snapshot, and the login that they need. It refuses all other calls
+//! as an etcd without a leader does, and is never ready.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use etcd_replica::env::Drive;
+use etcd_replica::failover::supervisor_stats;
+use etcd_replica::process::drain::Drain;
+use etcd_replica::process::liveness::Liveness;
+use etcd_replica::process::tasks::Tasks;
+use etcd_replica::{Process, Replica};
+use tokio::time::sleep;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::connection::Front;
+use super::health::Health;
+use super::listen::{ClientListener, Threads};
+use crate::api::{Services, Shared};
+
+/// Interval between two checks whether a standby adapter is ready.
+const STANDBY_EVERY: Duration = Duration::from_millis(200);
+/// How long to wait for the serving thread to end. It holds the store open until then.
+const END_MAX: Duration = Duration::from_secs(5);
+
+/// Serves the store until it is closed or dropped.
+pub struct Offline {
+    health: Arc<Health>,
+    threads: Arc<Threads>,
+    /// How long the connections may take to end.
+    grace: Duration,
+    tasks: Tasks,
+    closing: DropGuard,
+}
+
+impl Offline {
+    /// Opens the store, and accepts clients on `listeners`. Returns `None` if there is no store to hand out.
+    pub async fn open(
+        process: Process<'_>,
+        health: &Arc<Health>,
+        listeners: &[(Arc<ClientListener>, Front)],
+    ) -> anyhow::Result<Option<Offline>> {
+        let Process { config, env, metrics, memory, .. } = process;
+        let closing = CancellationToken::new();
+        let mut tasks = Tasks::new(closing.clone());
+        let Some(replica) = Replica::offline(process, &mut tasks).await? else { return Ok(None) };
+        let shared = Arc::new(Shared::new(replica, config, env, memory.clone(), metrics.clone()));
+        let services = Services::new(shared.clone());
+        // The connections get a thread of their own, because ending it ends them all. Otherwise a slow client could
+        // keep the store open when the journal is back.
+        let (count, grace) = match env.drive {
+            Drive::Threads => (1, END_MAX),
+            Drive::Tasks => (0, Duration::ZERO),
+        };
+        let threads = Arc::new(Threads::start(count, Duration::ZERO, &Liveness::default())?);
+        for (listener, front) in listeners {
+            let front = Front { services: Some(services.clone()), ..front.clone() };
+            tasks.until_stop(accept(listener.clone(), front, threads.clone(), closing.clone()));
+        }
+        *health.offline.lock() = Arc::downgrade(&shared);
+        tracing::info!(revision = shared.replica.view.revision(), "handing out the store while there is no journal");
+        Ok(Some(Offline { health: health.clone(), threads, grace, tasks, closing: closing.drop_guard() }))
+    }
+
+    /// Ends all connections, and releases the store.
+    pub async fn close(self) {
+        let Offline { health, threads, grace, mut tasks, closing } = self;
+        *health.offline.lock() = Default::default();
+        drop(closing);
+        tasks.join().await;
+        threads.finish(grace).await;
+    }
+}
+
+/// Accepts clients while no standby adapter is ready. While one is ready, the supervisor forwards the clients to it,
+/// because it can serve all their calls.
+async fn accept(listener: Arc<ClientListener>, front: Front, threads: Arc<Threads>, closing: CancellationToken) {
+    loop {
+        until_standby(false).await;
+        let drain = Drain::within(&closing);
+        let leave = async {
+            until_standby(true).await;
+            drain.begin();
+        };
+        tokio::join!(listener.clone().serve(front.clone(), threads.clone(), drain.clone()), leave);
+    }
+}
+
+async fn until_standby(is_ready: bool) {
+    while supervisor_stats::has_standby() != is_ready {
+        sleep(STANDBY_EVERY).await;
+    }
+}

@@ -1,0 +1,46 @@
+//! An adapter without a supervisor. It runs until a signal stops it.
+
+use crate::adapter::Adapter;
+use etcd_replica::config::Config;
+use etcd_replica::env::Env;
+use journal_service::service_manager::ServiceManager;
+use tokio::signal::unix::{SignalKind, signal};
+
+pub async fn run(config: Config) -> anyhow::Result<()> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let manager = ServiceManager(config.notify_socket.clone());
+    let env = Env::default();
+    loop {
+        let started = tokio::select! {
+            biased;
+            _ = terminate.recv() => return Ok(()),
+            _ = interrupt.recv() => return Ok(()),
+            started = manager.extend_timeout_during(Adapter::start_in(config.clone(), env.clone(), None, None)) => started,
+        };
+        let mut adapter = started?;
+        let (name, addresses) = (&config.name, adapter.addresses.join(","));
+        tracing::info!(name, addresses, "ready to serve client requests");
+        manager.ready();
+        let failed = tokio::select! {
+            biased;
+            _ = terminate.recv() => None,
+            _ = interrupt.recv() => None,
+            error = adapter.failed() => Some(error),
+        };
+        match failed {
+            Some(error) => adapter.replace_store(&config, error).await?,
+            None => {
+                tracing::info!("stop requested, shutting down");
+                manager.stopping();
+                tokio::select! {
+                    biased;
+                    _ = terminate.recv() => {}
+                    _ = interrupt.recv() => {}
+                    () = adapter.shutdown() => {}
+                }
+                return Ok(());
+            }
+        }
+    }
+}

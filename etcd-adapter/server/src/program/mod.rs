@@ -1,0 +1,116 @@
+//! The program without a subcommand: reads the configuration, starts logging and a runtime, and runs in one of three
+//! roles. As the supervisor, it starts a second copy of this program, the adapter process. As the adapter process, it
+//! serves clients. With `--ephemeral`, it runs as an adapter without a supervisor, because the journal is then in the
+//! adapter's memory, and a supervisor's restart would lose it.
+
+pub mod adapter_process;
+mod alone;
+
+use std::ffi::OsString;
+use std::process::ExitCode;
+
+use crate::adapter::is_for_good;
+use crate::supervisor::{self, Launch};
+use clap::ArgMatches;
+use etcd_replica::config::{Config, Source, VERSION};
+use etcd_replica::process::log_format::EtcdJson;
+use journal_service::log::Log;
+use journal_service::stderr;
+
+/// Exit code for a bad command line, as with etcd.
+pub const USAGE: u8 = 2;
+
+/// `args` is the command line, which a supervisor passes on to its adapter processes.
+pub fn main(matches: &ArgMatches, args: Vec<OsString>, is_child: bool) -> ExitCode {
+    if matches.get_flag("version") {
+        print_version();
+        return ExitCode::SUCCESS;
+    }
+    let config = match Config::from_matches(matches) {
+        Ok(config) => config,
+        Err(error) => {
+            eprintln!("etcd-adapter: {error}");
+            return ExitCode::from(USAGE);
+        }
+    };
+    // A stray ETCD_EPHEMERAL must not put an empty cluster in the place of a member.
+    let member = config.data_dir.join("member");
+    if matches!(config.source, Source::Ephemeral) && member.exists() {
+        eprintln!("etcd-adapter: {} holds a cluster: drop --ephemeral or ETCD_EPHEMERAL", member.display());
+        return ExitCode::from(USAGE);
+    }
+    run(
+        config.log.clone(),
+        is_child,
+        async {
+            match config.source {
+                _ if is_child => adapter_process::run(config, Default::default()).await,
+                Source::Ephemeral => alone::run(config).await,
+                Source::Cluster(_) => {
+                    let launch = Launch::again(args, &config)?;
+                    supervisor::run(config, launch).await
+                }
+            }
+        },
+        code_of,
+    )
+}
+
+/// Prints the same lines as `etcd --version`, because scripts parse them.
+pub fn print_version() {
+    let architecture = match std::env::consts::ARCH {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        other => other,
+    };
+    println!("etcd Version: {VERSION}");
+    println!("Git SHA: {}", journal_service::command_line::RELEASE);
+    println!("Go Version: none");
+    println!("Go OS/Arch: {}/{architecture}", std::env::consts::OS);
+}
+
+/// Starts logging and a runtime, and runs `role` on this thread. `code_of` logs an error, and chooses the exit code.
+pub fn run(
+    log: Log,
+    is_child: bool,
+    role: impl Future<Output = anyhow::Result<()>>,
+    code_of: fn(&anyhow::Error) -> ExitCode,
+) -> ExitCode {
+    if let Err(error) = log.begin(|log| log.event_format(EtcdJson).init()) {
+        eprintln!("etcd-adapter: {error}");
+        return ExitCode::FAILURE;
+    }
+    // Call this after the log has begun, so that a log file stays readable for its collector. Do not call it in the
+    // supervisor, which stores no data, because adapter processes must inherit the operator's umask for their sockets.
+    if is_child {
+        etcd_replica::process::private_files::begin();
+    }
+    // Connections and the store's files need many descriptors. The default soft limit is often 1024.
+    if let Err(error) = rlimit::increase_nofile_limit(u64::MAX) {
+        tracing::warn!("the limit of open files cannot be raised: {error}");
+    }
+    // A single-threaded runtime is enough. In an adapter process it runs the journal client and the background tasks.
+    // Apply, the catch-up reader and client connections run on threads with their own runtimes.
+    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => runtime,
+        Err(error) => {
+            tracing::error!("cannot start the async runtime: {error}");
+            return ExitCode::FAILURE;
+        }
+    };
+    let ended = runtime.block_on(role);
+    runtime.shutdown_background();
+    let code = ended.map_or_else(|error| code_of(&error), |()| ExitCode::SUCCESS);
+    stderr::flush();
+    code
+}
+
+pub fn code_of(error: &anyhow::Error) -> ExitCode {
+    // This process is the supervisor, and its adapter process has exited. Pass on the exit code without logging,
+    // because the adapter process has already logged the reason.
+    if let Some(supervisor::AdapterExited(status)) = error.downcast_ref() {
+        return status.code().and_then(|code| u8::try_from(code).ok()).map_or(ExitCode::FAILURE, ExitCode::from);
+    }
+    tracing::error!("the adapter exits with an error: {error:#}");
+    if is_for_good(error) { ExitCode::from(supervisor::FOR_GOOD) } else { ExitCode::FAILURE }
+}

@@ -1,0 +1,140 @@
+//! Failover: while this adapter cannot serve, its supervisor accepts the clients and forwards each of them through a
+//! tunnel to a standby adapter on another machine.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use etcd_replica::auth::CommonName;
+use etcd_replica::config::{Config, Url};
+use etcd_replica::failover::served::{self, ServedPosition, Writer};
+use etcd_replica::failover::tunnel::{Client, Tunnel};
+use parking_lot::Mutex;
+use proto::Position;
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use super::peers::StandbyAdapters;
+use crate::front::connection::{Certificates, Stream, admitted, certificates};
+use crate::front::listen::{ClientListener, connections_max};
+
+/// A tunnel is opened before its client arrives. If no client arrives within this time, the tunnel is replaced, because
+/// its standby adapter may not be ready any more.
+const TUNNEL_IDLE_MAX: Duration = Duration::from_secs(5);
+
+/// Forwards clients to standby adapters.
+pub struct Failover {
+    listeners: Vec<Arc<ClientListener>>,
+    pub standby_adapters: Arc<StandbyAdapters>,
+    /// The supervisor terminates the clients' TLS, so that they see the certificate that they expect.
+    tls: Option<Arc<Certificates>>,
+    /// The configured URLs of `listeners`.
+    urls: Vec<Url>,
+    data_dir: PathBuf,
+    /// The position up to which standby adapters have served the forwarded clients.
+    served_position: Mutex<Option<ServedPosition>>,
+    /// Number of clients that are currently forwarded.
+    forwarded: AtomicU64,
+    /// Number of clients that were forwarded since the supervisor started.
+    forwarded_total: AtomicU64,
+    /// Limits how many clients are forwarded at once. Each forwarded client holds one permit.
+    permits: Arc<Semaphore>,
+}
+
+/// The supervisor accepts clients while this value exists. Dropping it recalls the forwarded clients: they finish their
+/// calls on the standby adapters, and reconnect.
+pub struct Forwarding {
+    _accepting: JoinSet<()>,
+    recall: CancellationToken,
+}
+
+impl Drop for Forwarding {
+    fn drop(&mut self) {
+        self.recall.cancel();
+    }
+}
+
+impl Failover {
+    pub fn new(
+        config: &Config,
+        listeners: Vec<Arc<ClientListener>>,
+        standby_adapters: Arc<StandbyAdapters>,
+    ) -> anyhow::Result<Arc<Failover>> {
+        Ok(Arc::new(Failover {
+            listeners,
+            standby_adapters,
+            tls: certificates(config.tls.as_ref())?,
+            urls: config.listen_client.clone(),
+            data_dir: config.data_dir.clone(),
+            served_position: Mutex::default(),
+            forwarded: AtomicU64::new(0),
+            forwarded_total: AtomicU64::new(0),
+            // Half the connection limit, because each forwarded client uses two connections: its own and the tunnel.
+            // Staying within the limit leaves the file descriptors for starting the next adapter process.
+            permits: Arc::new(Semaphore::new(connections_max() / 2)),
+        }))
+    }
+
+    /// Number of clients that are currently forwarded, and the total since the start.
+    pub fn clients(&self) -> (u64, u64) {
+        (self.forwarded.load(Ordering::Relaxed), self.forwarded_total.load(Ordering::Relaxed))
+    }
+
+    /// Accepts on all listeners. Each client is accepted only once a tunnel to a ready standby adapter is open for
+    /// it.
+    pub fn begin(self: &Arc<Failover>) -> Forwarding {
+        let recall = CancellationToken::new();
+        let mut accepting = JoinSet::new();
+        for listener in &self.listeners {
+            accepting.spawn(self.clone().accept(listener.clone(), recall.clone()));
+        }
+        Forwarding { _accepting: accepting, recall }
+    }
+
+    async fn accept(self: Arc<Failover>, listener: Arc<ClientListener>, recall: CancellationToken) {
+        loop {
+            let Ok(permit) = self.permits.clone().acquire_owned().await else { return };
+            let mut tunnel = self.standby_adapters.tunnel().await;
+            let stream = tokio::select! {
+                biased;
+                () = tunnel.lost() => continue,
+                () = sleep(TUNNEL_IDLE_MAX) => continue,
+                stream = listener.next() => stream,
+            };
+            let (failover, recall, url) = (self.clone(), recall.clone(), listener.url.clone());
+            tokio::spawn(async move {
+                failover.forwarded_total.fetch_add(1, Ordering::Relaxed);
+                failover.forwarded.fetch_add(1, Ordering::Relaxed);
+                if let Err(error) = failover.forward(stream, &url, tunnel, &recall).await {
+                    tracing::debug!("the connection of a forwarded client failed: {error}");
+                }
+                failover.forwarded.fetch_sub(1, Ordering::Relaxed);
+                drop(permit);
+            });
+        }
+    }
+
+    async fn forward(&self, stream: Stream, url: &Url, tunnel: Tunnel, recall: &CancellationToken) -> io::Result<()> {
+        let tls = self.tls.clone().filter(|_| url.tls);
+        let (io, security) = admitted(stream, tls, url.is_shared_in(&self.urls)).await?;
+        let client = Client { io, name: CommonName::of(security.certificate.as_ref()).0, has_tls: security.has_tls };
+        let (journal, served_position) = served::read(&self.data_dir).ok_or(io::ErrorKind::NotFound)?;
+        tunnel.forward(client, served_position, |position| self.record_served(journal, position), recall).await
+    }
+
+    /// Records that clients are about to see the journal up to `position`, so that neither the next standby adapter nor
+    /// this adapter serves them an older state.
+    fn record_served(&self, journal: u64, position: Position) -> io::Result<()> {
+        let mut served_position = self.served_position.lock();
+        match &mut *served_position {
+            Some(last) if last.journal == journal => last.advance(position),
+            _ => served_position
+                .insert(ServedPosition::open(&self.data_dir, journal, Writer::Supervisor)?)
+                .advance(position),
+        }
+    }
+}

@@ -1,0 +1,515 @@
+//! The supervisor: the process that an operator starts. It owns the sockets that clients connect to, and runs the
+//! adapter as a child process on the same sockets. While the adapter process is healthy, there is no proxy between it
+//! and its clients.
+//!
+//! Only one of the two processes accepts clients at a time, except during the handover. The adapter process accepts
+//! them while it is ready. While the adapter process is starting, dead, or cut off from the journal, the supervisor
+//! accepts the clients and forwards them to a standby adapter on another machine. This is the failover; see
+//! [`tunnel`](etcd_replica::failover::tunnel). If no standby adapter is ready, clients wait in the sockets' accept queues,
+//! with one exception: an adapter process that is merely cut off from the journal then keeps its clients, and serves
+//! the requests that work without the journal. `policy` makes these decisions.
+//!
+//! The adapter process is killed only if it makes no progress: a thread is stuck, or apply is stuck although entries
+//! are waiting. It is not killed for a journal outage or for an entry that takes long
+//! ([`liveness`](etcd_replica::process::liveness)).
+
+pub(crate) mod failover;
+mod link;
+pub(crate) mod peers;
+mod policy;
+pub(crate) mod process;
+
+use std::io;
+use std::pin::pin;
+use std::process::ExitStatus;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::ensure;
+use etcd_replica::config::Config;
+use etcd_replica::failover::served;
+use etcd_replica::failover::supervisor_stats::SupervisorStats;
+use futures::future::join;
+use proto::{Position, Trouble};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+
+pub use crate::supervisor::process::{CHILD, Launch, MemberLaunch};
+pub use link::{Inside, Link, Order, Report, inherited, take};
+
+use crate::front::listen::{ClientListener, Role};
+use crate::front::self_signed;
+use crate::supervisor::failover::{Failover, Forwarding};
+use crate::supervisor::peers::StandbyAdapters;
+use crate::supervisor::process::AdapterProcess;
+use journal_service::service_manager::{STARTING_EVERY, ServiceManager};
+use policy::{Restarts, Step, SupervisionPolicy};
+
+/// Time between two checks of the adapter process.
+const CHECK_EVERY: Duration = Duration::from_millis(500);
+/// How long the adapter process may take to stop before it is killed. This is longer than the time that the process
+/// gives its calls in progress to finish.
+const STOP_MAX: Duration = Duration::from_secs(15);
+/// How long forwarded clients may take to finish their calls when the supervisor stops.
+const FORWARDED_MAX: Duration = Duration::from_secs(5);
+const FORWARDED_CHECK_EVERY: Duration = Duration::from_millis(20);
+/// Time between two log lines about the same entry that takes long, in seconds.
+const LONG_LOG_EVERY: u64 = 10;
+
+/// Exit code of an adapter process that must not be restarted, because another adapter has taken its place or its
+/// member was removed.
+pub const FOR_GOOD: u8 = 3;
+/// Like [`FOR_GOOD`], for the adapter of a removed member of the program `etcd`.
+pub const REMOVED: u8 = 4;
+
+/// The supervisor exits because its adapter process has exited. The adapter process has logged the reason.
+#[derive(Debug, thiserror::Error)]
+#[error("the adapter ended ({0})")]
+pub struct AdapterExited(pub ExitStatus);
+
+/// Runs adapter processes until a signal stops the supervisor, or until a restart would be useless.
+pub async fn run(config: Config, launch: Launch) -> anyhow::Result<()> {
+    let listeners: Vec<_> = ClientListener::open_all(&config.listen_client).await?.into_iter().map(Arc::new).collect();
+    self_signed::ensure(&config)?;
+    run_on(config, launch, listeners, Signals::new()?, None).await
+}
+
+/// What a member of the program `etcd` exchanges with the supervisor of its adapter.
+pub struct MemberHooks {
+    /// Lines for `/readyz?verbose`.
+    pub notes: watch::Receiver<String>,
+    /// Set once an adapter process accepts clients, or leaves them to a standby adapter for lack of space.
+    pub is_ready: watch::Sender<bool>,
+    /// Whether authentication is enabled.
+    pub has_users: watch::Sender<bool>,
+}
+
+/// Like [`run`], for a member, which owns the listeners and handles the signals itself. A message on `stops` acts like
+/// SIGTERM.
+pub async fn run_in_member(
+    config: Config,
+    launch: Launch,
+    listeners: Vec<Arc<ClientListener>>,
+    stops: mpsc::Receiver<()>,
+    hooks: MemberHooks,
+) -> anyhow::Result<()> {
+    run_on(config, launch, listeners, Signals::OfMember(stops), Some(hooks)).await
+}
+
+async fn run_on(
+    config: Config,
+    launch: Launch,
+    listeners: Vec<Arc<ClientListener>>,
+    signals: Signals,
+    member: Option<MemberHooks>,
+) -> anyhow::Result<()> {
+    let standby_adapters = Arc::new(StandbyAdapters::new(&config)?);
+    let _probing = standby_adapters.start_probing();
+    let restarts = Restarts::new(reached(&config));
+    let for_clients = listeners.iter().filter(|listener| listener.role == Role::Clients).cloned().collect();
+    let supervisor = Supervisor {
+        failover: Failover::new(&config, for_clients, standby_adapters)?,
+        manager: ServiceManager(config.notify_socket.clone()),
+        config,
+        launch,
+        listeners,
+        forwarding: None,
+        was_ready: false,
+        children: 0,
+        restarts,
+        inside: None,
+        member,
+    };
+    supervisor.run(signals).await
+}
+
+enum Signals {
+    OfSystem { terminate: Signal, interrupt: Signal, hang_up: Signal },
+    OfMember(mpsc::Receiver<()>),
+}
+
+/// The action that a signal requests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum SignalRequest {
+    Stop,
+    /// A planned restart of the adapter process, with the program and the configuration file that are on disk now.
+    Renew,
+}
+
+impl Signals {
+    fn new() -> io::Result<Signals> {
+        Ok(Signals::OfSystem {
+            terminate: signal(SignalKind::terminate())?,
+            interrupt: signal(SignalKind::interrupt())?,
+            hang_up: signal(SignalKind::hangup())?,
+        })
+    }
+
+    async fn next(&mut self) -> SignalRequest {
+        match self {
+            Signals::OfSystem { terminate, interrupt, hang_up } => tokio::select! {
+                biased;
+                _ = terminate.recv() => SignalRequest::Stop,
+                _ = interrupt.recv() => SignalRequest::Stop,
+                _ = hang_up.recv() => SignalRequest::Renew,
+            },
+            Signals::OfMember(stops) => {
+                stops.recv().await;
+                SignalRequest::Stop
+            }
+        }
+    }
+
+    async fn stop(&mut self) {
+        while self.next().await != SignalRequest::Stop {}
+    }
+}
+
+struct Supervisor {
+    config: Config,
+    launch: Launch,
+    listeners: Vec<Arc<ClientListener>>,
+    failover: Arc<Failover>,
+    /// Set while the supervisor accepts clients.
+    forwarding: Option<Forwarding>,
+    manager: ServiceManager,
+    /// An adapter process has been ready since the supervisor started.
+    was_ready: bool,
+    /// How often the supervisor has tried to start an adapter process.
+    children: u64,
+    restarts: Restarts,
+    /// The entry that is taking long to apply, with its progress at the time of the last log line about it.
+    inside: Option<Inside>,
+    member: Option<MemberHooks>,
+}
+
+/// How far this adapter has got in the journal: the highest served position that any of its processes has recorded.
+fn reached(config: &Config) -> Position {
+    served::read(&config.data_dir).map_or(Position::NONE, |(_, position)| position)
+}
+
+/// The supervisor's next action after an adapter process has exited.
+enum Next {
+    Stop,
+    /// Restart at once, because the end was planned.
+    AtOnce,
+    /// Restart after a pause, because the process ended by itself, was killed, or could not be started.
+    After(anyhow::Error),
+}
+
+impl Supervisor {
+    async fn run(mut self, mut signals: Signals) -> anyhow::Result<()> {
+        loop {
+            self.forward();
+            let began = Instant::now();
+            self.children += 1;
+            let next = match AdapterProcess::start(&self.launch, &self.listeners) {
+                Ok(mut child) => self.supervise(&mut child, &mut signals).await?,
+                Err(error) => Next::After(anyhow::Error::new(error).context("it cannot be started")),
+            };
+            let why = match next {
+                Next::Stop => return Ok(()),
+                Next::AtOnce => continue,
+                Next::After(why) => why,
+            };
+            let code = why.downcast_ref().map_or(Some(0), |AdapterExited(status)| status.code());
+            // Give up if the exit code forbids a restart. While no adapter process has been ready yet, also give up
+            // after any other exit code or a failed start, because an operator has to correct the logged problem first.
+            // A process that was killed by a signal has no exit code, and is restarted.
+            if code == Some(FOR_GOOD.into()) || code == Some(REMOVED.into()) || (code.is_some() && !self.was_ready) {
+                return Err(why);
+            }
+            let reached = reached(&self.config);
+            let pause = self.restarts.died(reached, began.elapsed());
+            let (at_one_place, again_in_ms) = (self.restarts.at_one_place, pause.as_millis());
+            if at_one_place > 1 {
+                tracing::error!(
+                    trouble = %Trouble::ENDS_AT_ONE_POSITION,
+                    %reached,
+                    at_one_place,
+                    "the adapter exits repeatedly at the same position of the journal"
+                );
+            }
+            tracing::error!(trouble = %Trouble::RESTARTS, again_in_ms, "the adapter is started again: {why:#}");
+            self.forward();
+            if !self.pause(pause, &mut signals).await {
+                self.stop(None, &mut signals).await;
+                return Ok(());
+            }
+        }
+    }
+
+    /// Waits before the next start. A signal for a planned restart ends the pause, because the operator may have fixed
+    /// the cause of the last exit. Returns false if the supervisor must stop.
+    async fn pause(&mut self, pause: Duration, signals: &mut Signals) -> bool {
+        let mut over = pin!(sleep(pause));
+        loop {
+            tokio::select! {
+                biased;
+                request = signals.next() => match request {
+                    SignalRequest::Stop => return false,
+                    SignalRequest::Renew => {
+                        if self.reload() {
+                            return true;
+                        }
+                    }
+                },
+                () = &mut over => return true,
+            }
+        }
+    }
+
+    /// Supervises one adapter process until it ends.
+    async fn supervise(&mut self, child: &mut AdapterProcess, signals: &mut Signals) -> anyhow::Result<Next> {
+        let mut checks = interval(CHECK_EVERY);
+        checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut starting = interval(STARTING_EVERY);
+        let mut policy = SupervisionPolicy::begin(Instant::now());
+        loop {
+            tokio::select! {
+                biased;
+                request = signals.next() => match request {
+                    SignalRequest::Stop => {
+                        self.stop(Some(child), signals).await;
+                        return Ok(Next::Stop);
+                    }
+                    SignalRequest::Renew => {
+                        if self.reload() {
+                            policy.renew(Instant::now());
+                        }
+                    }
+                },
+                report = child.link.receive() => match report {
+                    Ok(report) => {
+                        if report.accepts {
+                            self.accepted();
+                        } else if report.lacks_space && self.member.is_some() {
+                            // Its clients may stay at a standby adapter for as long as the disk is full.
+                            self.started();
+                        }
+                        if let Some(has_users) = report.has_users {
+                            self.failover.standby_adapters.set_has_users(has_users);
+                            if let Some(member) = &self.member {
+                                member.has_users.send_if_modified(|had| std::mem::replace(had, has_users) != has_users);
+                            }
+                        }
+                        if let Some(urls) = &report.others {
+                            self.failover.standby_adapters.learn(urls.clone());
+                        }
+                        self.log_long_entry(report.inside);
+                        policy.receive(report, Instant::now());
+                    }
+                    // The link is closed: the adapter process has ended, or is about to.
+                    Err(_) => {
+                        self.forward();
+                        let Some(status) = self.wait(child, signals).await? else { return Ok(Next::Stop) };
+                        return Ok(Next::After(AdapterExited(status).into()));
+                    }
+                },
+                _ = checks.tick() => {
+                    policy.on_check();
+                    child.send(Order::Stats(self.stats()));
+                    if let Some(member) = &self.member {
+                        child.send(Order::Notes(member.notes.borrow().clone()));
+                    }
+                }
+                _ = starting.tick(), if !self.was_ready => self.manager.starting(),
+            }
+            self.failover.standby_adapters.need(policy.needs_others());
+            let step = policy.decide(Instant::now(), self.failover.standby_adapters.last_ready());
+            let is_killed = matches!(step, Step::Kill(_));
+            let ends = is_killed || step == Step::End;
+            match step {
+                Step::Nothing => {}
+                Step::Forward => self.forward(),
+                // The supervisor keeps accepting clients until the adapter process reports that it accepts them.
+                Step::Accept => child.send(Order::Accept { served_elsewhere: self.failover.clients().0 > 0 }),
+                Step::SendAway => {
+                    tracing::warn!(trouble = %Trouble::FAILED_OVER, "clients are sent to another adapter");
+                    child.send(Order::SendAway);
+                }
+                Step::End => child.send(Order::Stop),
+                Step::Kill(why) => {
+                    child.kill();
+                    tracing::error!(trouble = %Trouble::RESTARTS, "the adapter is killed: {why}");
+                }
+            }
+            if ends {
+                self.forward();
+                return Ok(match self.wait(child, signals).await? {
+                    None => Next::Stop,
+                    Some(status) if is_killed => Next::After(AdapterExited(status).into()),
+                    Some(_) => Next::AtOnce,
+                });
+            }
+        }
+    }
+
+    /// Logs that an entry takes long. The process is not killed, because the next process would have to apply the same
+    /// entry.
+    fn log_long_entry(&mut self, inside: Option<Inside>) {
+        let Some(Inside { position, keys, seconds }) = inside else {
+            self.inside = None;
+            return;
+        };
+        let logged = self.inside.filter(|logged| logged.position == position).map_or(0, |logged| logged.seconds);
+        if seconds >= logged + LONG_LOG_EVERY {
+            tracing::warn!(position, keys, seconds, "applying one entry takes long");
+            self.inside = inside;
+        }
+    }
+
+    /// Waits for an adapter process that is about to end, and kills it when [`STOP_MAX`] has passed. Returns `None`
+    /// if the supervisor is to stop, too.
+    async fn wait(&mut self, child: &mut AdapterProcess, signals: &mut Signals) -> io::Result<Option<ExitStatus>> {
+        let mut overdue = pin!(sleep(STOP_MAX));
+        let (mut killed, mut stopping) = (false, false);
+        loop {
+            tokio::select! {
+                biased;
+                request = signals.next(), if !stopping => match request {
+                    SignalRequest::Stop => stopping = true,
+                    // This process is ending anyway, so only read the configuration for the next one.
+                    SignalRequest::Renew => {
+                        self.reload();
+                    }
+                },
+                status = child.ended() => return status.map(|status| (!stopping).then_some(status)),
+                () = &mut overdue, if !killed => {
+                    child.kill();
+                    killed = true;
+                }
+            }
+            // If the supervisor is to stop, do not wait for the killed process, because a process that hangs in the
+            // kernel may never end.
+            if stopping && killed {
+                return Ok(None);
+            }
+        }
+    }
+
+    /// Stops gracefully: this adapter and the standby adapters finish the calls in progress. A second signal stops the
+    /// supervisor at once.
+    async fn stop(&mut self, mut child: Option<&mut AdapterProcess>, signals: &mut Signals) {
+        tracing::info!("stop requested, shutting down");
+        self.manager.stopping();
+        self.forwarding = None;
+        let here = async {
+            if let Some(child) = &mut child {
+                child.send(Order::Stop);
+                if timeout(STOP_MAX, child.ended()).await.is_err() {
+                    tracing::warn!("the adapter does not end within {STOP_MAX:?}, and is killed");
+                }
+            }
+        };
+        let elsewhere = async {
+            while self.failover.clients().0 > 0 {
+                sleep(FORWARDED_CHECK_EVERY).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = signals.stop() => {}
+            _ = join(here, timeout(FORWARDED_MAX, elsewhere)) => {}
+        }
+    }
+
+    /// Reads the configuration for the next adapter process. If the configuration is unusable, logs the reason and
+    /// returns false.
+    fn reload(&mut self) -> bool {
+        match self.reread() {
+            Ok(()) => true,
+            Err(error) => {
+                tracing::error!(trouble = %Trouble::RELOAD_FAILED, "cannot reload the adapter: {error:#}");
+                false
+            }
+        }
+    }
+
+    /// Rereads the configuration for the next adapter process only. The supervisor keeps its own configuration.
+    fn reread(&mut self) -> anyhow::Result<()> {
+        let next = Config::from_process(self.launch.command_line())?;
+        let before = &self.config;
+        let changed = [
+            ("listen-client-urls", next.listen_client != before.listen_client),
+            ("data-dir", next.data_dir != before.data_dir),
+            ("name", next.name != before.name),
+            ("TLS towards clients", next.tls != before.tls),
+            ("the peer settings", next.peers != before.peers),
+        ];
+        let changed: Vec<_> = changed.iter().filter(|(_, changed)| *changed).map(|(what, _)| *what).collect();
+        ensure!(changed.is_empty(), "restart the service to change these settings: {}", changed.join(", "));
+        Ok(self.launch.keep(next.file.as_deref())?)
+    }
+
+    fn stats(&self) -> SupervisorStats {
+        let (forwarded, forwarded_total) = self.failover.clients();
+        SupervisorStats {
+            children: self.children,
+            at_one_place: self.restarts.at_one_place,
+            standby_adapters: self.failover.standby_adapters.count() as u64,
+            forwarded,
+            forwarded_total,
+        }
+    }
+
+    /// Called when the adapter process accepts clients. Stops forwarding, and recalls the forwarded clients from the
+    /// standby adapters.
+    fn accepted(&mut self) {
+        self.forwarding = None;
+        self.started();
+    }
+
+    /// Reports the end of the first start.
+    fn started(&mut self) {
+        if !std::mem::replace(&mut self.was_ready, true) {
+            self.manager.ready();
+            if let Some(member) = &self.member {
+                member.is_ready.send_replace(true);
+            }
+        }
+    }
+
+    /// From now on the supervisor accepts clients.
+    fn forward(&mut self) {
+        self.forwarding.get_or_insert_with(|| self.failover.begin());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ffi::OsString;
+
+    use rustix::process::{Signal as SentSignal, getpid, kill_process};
+
+    use super::*;
+
+    /// The pause before a restart may take five minutes. An operator who has installed another program or corrected the
+    /// configuration file should not have to wait that long.
+    #[tokio::test]
+    async fn a_reload_ends_the_pause_before_a_restart() {
+        let listen = "--listen-client-urls=http://127.0.0.1:0";
+        let advertise = "--advertise-client-urls=http://127.0.0.1:0";
+        let args = ["etcd-adapter", "--journal-endpoints=127.0.0.1:1", listen, advertise].map(OsString::from);
+        let config = Config::from_process(args.clone()).unwrap();
+        let standby_adapters = Arc::new(StandbyAdapters::new(&config).unwrap());
+        let mut supervisor = Supervisor {
+            failover: Failover::new(&config, Vec::new(), standby_adapters).unwrap(),
+            manager: ServiceManager(None),
+            launch: Launch::again(args.to_vec(), &config).unwrap(),
+            config,
+            listeners: Vec::new(),
+            forwarding: None,
+            was_ready: true,
+            children: 1,
+            restarts: Restarts::new(Position::NONE),
+            inside: None,
+            member: None,
+        };
+        let mut signals = Signals::new().unwrap();
+        kill_process(getpid(), SentSignal::HUP).unwrap();
+        let paused = timeout(Duration::from_secs(30), supervisor.pause(Duration::from_secs(300), &mut signals)).await;
+        assert_eq!(paused, Ok(true));
+    }
+}

@@ -1,0 +1,318 @@
+//! The program as people start it: its subcommands, how soon it is ready, and its notifications to systemd.
+
+use std::io::{BufRead, BufReader};
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::process::{Child, Command, Output, Stdio};
+use std::time::{Duration, Instant};
+
+use proto::etcd::PutRequest;
+use proto::etcd::kv_client::KvClient;
+use tokio::net::{TcpStream, UnixStream};
+
+use crate::transport::{Authority, ask, ask_http1, start_secured};
+use crate::world::{World, bytes};
+
+/// Maximum time from the start of the process until it is ready. Debug builds get more time, because they run on busy
+/// machines.
+const READY_WITHIN: Duration = Duration::from_millis(if cfg!(debug_assertions) { 500 } else { 50 });
+
+/// The program `etcd-adapter`. It belongs to another package, so cargo does not name it, and does not build it for
+/// these tests.
+fn program() -> std::path::PathBuf {
+    let path = std::env::current_exe().unwrap().ancestors().nth(2).unwrap().join("etcd-adapter");
+    assert!(path.is_file(), "there is no {}: build it first (cargo build --workspace --bins)", path.display());
+    path
+}
+
+async fn hash(args: Vec<String>) -> Output {
+    let run = move || Command::new(program()).args(["hash", "--endpoints"]).args(args).output().unwrap();
+    tokio::task::spawn_blocking(run).await.unwrap()
+}
+
+/// The JSON that `etcd-adapter hash` printed for a single address, without the address in front. Returns `None` if the
+/// command failed.
+fn printed_page(output: &Output) -> Option<String> {
+    let text = String::from_utf8(output.stdout.clone()).unwrap();
+    output.status.success().then(|| text.split_once(' ').unwrap().1.to_owned())
+}
+
+#[tokio::test]
+async fn hashes_are_read_with_and_without_certificates() {
+    let plain = World::with(&["--listen-metrics-urls=http://127.0.0.1:0"]).await;
+    let refused = hash(vec![plain.adapter.addresses[0].clone()]).await;
+    assert!(!refused.status.success() && String::from_utf8_lossy(&refused.stderr).contains("--listen-metrics-urls"));
+    let address = plain.adapter.metrics_addresses[0].clone();
+    for address in [address.clone(), format!("http://{address}")] {
+        let page = printed_page(&hash(vec![address]).await).unwrap();
+        assert!(page.starts_with("{\"applied\":"), "{page}");
+    }
+
+    let authority = Authority::new();
+    authority.issue("server", "127.0.0.1");
+    authority.issue("client", "client.example");
+    let adapter = start_secured(&authority, &["--client-cert-auth", "--listen-metrics-urls=https://127.0.0.1:0"]).await;
+    let tls_address = adapter.metrics_addresses[0].clone();
+    let flag = |name: &str, file: &str| [format!("--{name}"), authority.path(file).display().to_string()];
+    let cert_flags = [flag("cert-file", "client.pem"), flag("key-file", "client.key")].concat();
+    let with_ca = [vec![tls_address.clone()], flag("ca-file", "ca.pem").into()].concat();
+    let page = printed_page(&hash([with_ca.clone(), cert_flags.clone()].concat()).await).unwrap();
+    assert!(page.contains("\"hash\":"), "{page}");
+
+    assert_eq!(printed_page(&hash(with_ca).await), None, "the adapter requires a client certificate");
+    assert_eq!(printed_page(&hash(vec![tls_address.clone()]).await), None, "the adapter requires TLS");
+    let unknown = hash(vec![format!("https://{tls_address}")]).await;
+    assert!(!unknown.status.success() && String::from_utf8_lossy(&unknown.stderr).contains("--ca-file"));
+    let without_ca = hash([vec![tls_address], cert_flags].concat()).await;
+    assert_eq!(without_ca.status.code(), Some(2), "--cert-file without --ca-file is a usage error");
+}
+
+#[tokio::test]
+async fn usage_shows_what_is_stored_and_which_clients_write() {
+    let mut world = World::new().await;
+    world.put("/registry/nodes/n", "value").await;
+    let address = world.adapter.addresses[0].clone();
+    let ask = move || Command::new(program()).args(["usage", "--endpoints", &address]).output().unwrap();
+    let usage = tokio::task::spawn_blocking(ask);
+    while !usage.is_finished() {
+        world.put("/registry/pods/default/web", "value").await;
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    let text = String::from_utf8(usage.await.unwrap().stdout).unwrap();
+    let numbers = |name: &str| -> Vec<f64> {
+        let line = text.lines().find(|line| line.ends_with(name)).unwrap_or_else(|| panic!("{name} is not in {text}"));
+        line.split_whitespace().map_while(|number| number.parse().ok()).collect()
+    };
+    // Bytes, keys, versions, changes, and changes a second.
+    assert_eq!(numbers("/registry/nodes/"), [5.0, 1.0, 1.0, 1.0, 0.0]);
+    let pods = numbers("/registry/pods/");
+    assert!(pods[..2] == [5.0, 1.0] && pods[2..].iter().all(|number| *number > 0.0) && pods[2] > 1.0, "{text}");
+    let client = numbers(" 127.0.0.1");
+    assert!(client[0] > client[1] && client[1] > 1.0 && client[2] > 0.0, "{text}");
+}
+
+/// A process that is killed when the test ends.
+pub struct Process(Child);
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// Starts the program with these environment variables. Waits for the log line that says it is ready, and returns the
+/// process and its address. Later log lines are not read.
+pub fn start(variables: &[(&str, &str)]) -> (Process, String) {
+    let listen = ["--listen-client-urls=http://127.0.0.1:0", "--advertise-client-urls=http://127.0.0.1:0"];
+    let mut command = Command::new(program());
+    command.arg("--ephemeral").args(listen).envs(variables.iter().copied());
+    start_as(command)
+}
+
+fn start_as(mut command: Command) -> (Process, String) {
+    let mut process = Process(command.stderr(Stdio::piped()).spawn().unwrap());
+    for line in BufReader::new(process.0.stderr.take().unwrap()).lines() {
+        let entry: serde_json::Value = serde_json::from_str(&line.unwrap()).unwrap();
+        if entry["msg"] == "ready to serve client requests" {
+            return (process, entry["addresses"].as_str().unwrap().to_owned());
+        }
+    }
+    panic!("the adapter exited before it was ready");
+}
+
+#[tokio::test]
+async fn the_log_names_failed_logins_and_who_changed_users() {
+    const WRONG_LOGINS: usize = 30;
+    let dir = tempfile::tempdir().unwrap();
+    let (log, secret) = (dir.path().join("log"), dir.path().join("secret"));
+    std::fs::write(&secret, "short").unwrap();
+    let outputs = format!("stderr,{}", log.display());
+    let tokens = format!("jwt,sign-method=HS256,priv-key={}", secret.display());
+    let run = move || {
+        start(&[("ETCD_LOG_OUTPUTS", &outputs[..]), ("ETCD_AUTH_TOKEN", &tokens[..]), ("ETCD_BCRYPT_COST", "4")])
+    };
+    let (_process, address) = tokio::task::spawn_blocking(run).await.unwrap();
+    let channel = tonic::transport::Endpoint::from_shared(format!("http://{address}")).unwrap().connect_lazy();
+    let anonymous = crate::users::Client { channel, token: None };
+    let (root, _) = anonymous.enable_auth().await;
+    assert_eq!(root.error_of("Auth/RoleAdd", proto::etcd::AuthRoleAddRequest { name: "new".into() }).await, "");
+    let began = Instant::now();
+    for _ in 0..WRONG_LOGINS {
+        assert!(anonymous.log_in("alice", "guessed").await.is_err());
+    }
+    let seconds = began.elapsed().as_secs() as usize;
+    let log = std::fs::read_to_string(log).unwrap();
+    let lines = |message: &str| -> Vec<serde_json::Value> {
+        log.lines().filter(|line| line.contains(message)).map(|line| serde_json::from_str(line).unwrap()).collect()
+    };
+    let (failed, changed) = (lines("a login failed"), lines("users or roles were changed"));
+    assert!((1..=1 + seconds).contains(&failed.len()), "at most one line a second: {log}");
+    assert_eq!([&failed[0]["user"], &failed[0]["address"]], ["alice", "127.0.0.1"]);
+    let changed = changed.last().unwrap();
+    assert_eq!([&changed["by"], &changed["address"]], ["root", "127.0.0.1"]);
+    assert_eq!(lines("the secret of signed tokens is short").len(), 1);
+    assert!(!log.contains("guessed"), "{log}");
+}
+
+#[tokio::test]
+async fn an_ephemeral_adapter_is_ready_at_once() {
+    let mut best = Duration::MAX;
+    // Take the best of five starts, because a single start may hit a moment in which the machine is busy.
+    for _ in 0..5 {
+        let began = Instant::now();
+        let (process, address) = tokio::task::spawn_blocking(|| start(&[])).await.unwrap();
+        let answer = ask_http1(&address, "/readyz").await;
+        best = best.min(began.elapsed());
+        assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+        drop(process);
+    }
+    println!("ready {best:?} after the start of the process");
+    assert!(best < READY_WITHIN, "ready after {best:?}");
+}
+
+/// If connections used up all file descriptors, the store could not open another file, and the adapter would exit.
+#[tokio::test]
+async fn connections_leave_open_files_for_the_store_and_health_checks() {
+    const FILES_MAX: usize = 160;
+    let dir = tempfile::tempdir().unwrap();
+    let socket = dir.path().join("metrics");
+    let mut command = Command::new("sh");
+    command.args(["-c", &format!("ulimit -n {FILES_MAX} && exec \"$0\" \"$@\"")]).arg(program());
+    command.args(["--ephemeral", "--serving-threads=1", "--listen-client-urls=http://127.0.0.1:0"]);
+    command.arg("--advertise-client-urls=http://127.0.0.1:0");
+    command.arg(format!("--listen-metrics-urls=unix://{}", socket.display()));
+    let (_process, address) = tokio::task::spawn_blocking(|| start_as(command)).await.unwrap();
+    // Idle connections to the metrics listener must neither take all file descriptors nor keep health checks out.
+    let (mut clients, mut idle) = (Vec::new(), Vec::new());
+    for _ in 0..FILES_MAX {
+        idle.push(UnixStream::connect(&socket).await.unwrap());
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    for _ in 0..FILES_MAX {
+        clients.push(TcpStream::connect(&address).await.unwrap());
+    }
+    let checked = async {
+        let mut open = 0;
+        while open < FILES_MAX / 4 * 3 {
+            let page = ask(UnixStream::connect(&socket).await.unwrap(), "/metrics").await;
+            open = page.lines().find_map(|line| line.strip_prefix("process_open_fds ")?.parse().ok()).unwrap();
+        }
+        for _ in 0..10 {
+            let answer = ask(UnixStream::connect(&socket).await.unwrap(), "/health").await;
+            assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+        }
+        // The first client connected before the adapter reached its limit on connections, so it is served. Once the
+        // clients have closed their connections, the adapter has file descriptors for a new client.
+        assert!(ask(clients.remove(0), "/health").await.starts_with("HTTP/1.1 200"));
+        drop((clients, idle));
+        assert!(ask_http1(&address, "/health").await.starts_with("HTTP/1.1 200"));
+    };
+    tokio::time::timeout(Duration::from_secs(30), checked).await.expect("health checks must still be answered");
+}
+
+/// controller-runtime's envtest and Kubernetes' integration tests start a program called `etcd`, and choose its flags
+/// themselves. So a user cannot pass `--ephemeral` to run the adapter without a journal, and must set `ETCD_EPHEMERAL`
+/// instead.
+#[tokio::test]
+async fn srv_6_tests_of_kubernetes_may_start_it_as_their_etcd() {
+    let dir = tempfile::tempdir().unwrap();
+    let (data, socket) = (dir.path().display(), dir.path().join("etcd.sock"));
+    let program = dir.path().join("etcd");
+    std::os::unix::fs::symlink(self::program(), &program).unwrap();
+    let etcd = |flags: &str| {
+        let mut command = Command::new(&program);
+        command.args(flags.split(' ')).env("ETCD_EPHEMERAL", "true");
+        command
+    };
+    let envtest = etcd(&format!(
+        "--advertise-client-urls=http://127.0.0.1:0 --data-dir={data} --listen-client-urls=http://127.0.0.1:0 \
+         --listen-peer-urls=http://127.0.0.1:0 --unsafe-no-fsync=true"
+    ));
+    let (_envtest, address) = tokio::task::spawn_blocking(|| start_as(envtest)).await.unwrap();
+    let to_envtest = ask_http1(&address, "/health").await;
+
+    let mut kubernetes = etcd(&format!(
+        "--data-dir {data} --listen-client-urls unix://{} --advertise-client-urls http://127.0.0.111:0 \
+         --listen-peer-urls http://127.0.0.1:0 -log-level warn --quota-backend-bytes 8589934592",
+        socket.display()
+    ));
+    let _kubernetes = Process(kubernetes.spawn().unwrap());
+    let connected = async {
+        loop {
+            match UnixStream::connect(&socket).await {
+                Ok(stream) => return stream,
+                Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
+            }
+        }
+    };
+    let stream = tokio::time::timeout(Duration::from_secs(10), connected).await.expect("the adapter must listen");
+    for answer in [to_envtest, ask(stream, "/health").await] {
+        assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+    }
+}
+
+#[test]
+fn an_ephemeral_adapter_refuses_the_directory_of_a_member() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::create_dir(dir.path().join("member")).unwrap();
+    // No machine has this address, so an adapter that does not refuse ends with another error.
+    let urls = ["listen", "advertise"].map(|flag| format!("--{flag}-client-urls=http://192.0.2.1:1"));
+    let mut command = Command::new(program());
+    let output = command.args(urls).arg("--data-dir").arg(dir.path()).env("ETCD_EPHEMERAL", "true").output().unwrap();
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && error.contains("holds a cluster"), "{error}");
+}
+
+/// kubeadm and other programs parse this output.
+#[test]
+fn the_version_is_printed_as_by_etcd() {
+    for flag in ["--version", "-version"] {
+        let output = Command::new(program()).arg(flag).output().unwrap();
+        let text = String::from_utf8(output.stdout).unwrap();
+        let fields: Vec<_> = text.lines().map(|line| line.split_once(": ").unwrap()).collect();
+        let names: Vec<_> = fields.iter().map(|(name, _)| *name).collect();
+        assert_eq!(names, ["etcd Version", "Git SHA", "Go Version", "Go OS/Arch"]);
+        assert!(output.status.success() && fields[0].1 == etcd_replica::config::VERSION, "{text}");
+    }
+}
+
+#[tokio::test]
+async fn log_outputs_and_slow_request_warnings_are_configurable() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("log");
+    std::fs::write(&path, "of yesterday\n").unwrap();
+    let outputs = format!("{},default", path.display());
+    let variables = [("ETCD_LOG_OUTPUTS", outputs), ("ETCD_WARNING_UNARY_REQUEST_DURATION", "1ns".to_owned())];
+    let started = move || start(&variables.each_ref().map(|(name, value)| (*name, value.as_str())));
+    let (_process, address) = tokio::task::spawn_blocking(started).await.unwrap();
+    let mut kv = KvClient::connect(format!("http://{address}")).await.unwrap();
+    kv.put(PutRequest { key: bytes("k"), ..Default::default() }).await.unwrap();
+    let log = std::fs::read_to_string(&path).unwrap();
+    for line in ["of yesterday", "ready to serve client requests", "a request took too long"] {
+        assert!(log.contains(line), "{line}: {log}");
+    }
+}
+
+/// systemd waits for the notification `READY=1` if the unit has `Type=notify`. The notification socket may have a path
+/// or an abstract name.
+#[test]
+fn systemd_is_notified_of_readiness_and_stop() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("notify").display().to_string();
+    let name = format!("etcd-adapter-{}", std::process::id());
+    let at_path = UnixDatagram::bind(&path).unwrap();
+    let at_name = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name).unwrap()).unwrap();
+    for (manager, socket) in [(at_path, path), (at_name, format!("@{name}"))] {
+        manager.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+        let expect = |message: &str| {
+            let mut buffer = [0; 64];
+            let length = manager.recv(&mut buffer).unwrap();
+            assert_eq!(String::from_utf8_lossy(&buffer[..length]), message);
+        };
+        let (process, _) = start(&[("NOTIFY_SOCKET", &socket)]);
+        expect("READY=1");
+        assert!(Command::new("kill").arg(process.0.id().to_string()).status().unwrap().success());
+        expect("STOPPING=1");
+    }
+}

@@ -1,0 +1,292 @@
+//! `etcd-adapter archive`: archives the journal that a cluster's adapters use, and reads the archive.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use anyhow::Context;
+use clap::{Args, Subcommand};
+use etcd_recovery::archive::as_of::AsOf;
+use etcd_recovery::archive::copy::Copier;
+use etcd_recovery::archive::journal::ArchivedJournal;
+use etcd_recovery::archive::moment::{End, Moment, end_in_archive, end_in_journal, time};
+use etcd_recovery::archive::store::Archive;
+use etcd_recovery::metrics;
+use etcd_recovery::rehearsal::verify;
+use etcd_recovery::restore::{choose, env, ephemeral};
+use etcd_recovery::transfer::{unless_stopped, until_stopped};
+use etcd_replica::config::Journal as JournalConfig;
+use etcd_server::adapter::Adapter;
+use journal_client::{Cluster, Description, Error, Journal, Settings, TcpConnector};
+use journal_service::values::duration;
+use tokio::net::TcpListener;
+use tokio::time::{sleep, timeout};
+
+use crate::flags::{JournalFlags, Work};
+use crate::rebuild;
+
+/// Before the first trial restore, the archiver lists the archive repeatedly, until the archive holds enough for a
+/// restore. This is the shortest time between two such listings. The limit exists because object stores charge for each
+/// request.
+const LIST_EVERY_MIN: Duration = Duration::from_secs(1);
+/// How long a command waits for a leader. It is longer than an adapter's wait, because one slow election must not fail
+/// a long restore, nor be reported as a lost majority.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
+/// Marks a `--from` that names a running journal instead of an archive.
+pub const JOURNAL_PREFIX: &str = "journal:";
+
+#[derive(Subcommand)]
+#[command(after_help = "\
+Archives are `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX`, `az://CONTAINER/PREFIX` or directories. Credentials and \
+endpoints come from the variables of the providers' own tools (AWS_ACCESS_KEY_ID, AWS_ENDPOINT, ...).
+
+Examples:
+  etcd-adapter archive run --to s3://backup/prod --keep 14d --journal-endpoints 10.0.0.1:7400
+  etcd-adapter archive list --from s3://backup/prod
+  etcd-adapter restore --from s3://backup/prod --at 'yesterday 14:03' --file then.db")]
+pub enum Command {
+    /// Copy a running journal and its checkpoints to an archive, until the process is stopped
+    Run(Box<Run>),
+    /// Show which moments an archive can restore
+    #[command(after_help = "Example:\n  etcd-adapter archive list --from s3://backup/prod")]
+    List {
+        /// The archive
+        #[arg(long, value_name = "PLACE")]
+        from: String,
+    },
+    /// Serve an earlier moment to etcd clients. Their writes are kept only in memory
+    Serve(Serve),
+}
+
+#[derive(Args)]
+#[command(
+    mut_arg("journal", |flag| flag.help("The journal to archive [default: kubernetes]")),
+    after_help = "\
+Examples:
+  etcd-adapter archive run --to s3://backup/prod --keep 14d --journal-endpoints 10.0.0.1:7400
+  etcd-adapter archive run --to /mnt/backup --every 1m30s --journal-endpoints 127.0.0.1:7400
+  etcd-adapter archive run --to s3://backup/prod --journal-endpoints 10.0.0.1:7400 --fence true"
+)]
+pub struct Run {
+    /// The archive to write
+    #[arg(long, value_name = "PLACE")]
+    to: String,
+    /// Longest time until an entry is archived
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = duration)]
+    every: Duration,
+    /// Time between two archived checkpoints. A restore replays the entries after the last checkpoint
+    #[arg(long, value_name = "TIME", default_value = "6h", value_parser = duration)]
+    checkpoint_every: Duration,
+    /// Keep the moments of this period, and delete the data that only older moments need [default: keep everything]
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    keep: Option<Duration>,
+    /// Time between two trial restores, which compare the result with the hashes that the adapters reported. The first
+    /// trial runs soon after the start. 0s disables trials
+    #[arg(long, value_name = "TIME", default_value = "24h", value_parser = duration)]
+    verify_every: Duration,
+    /// Where to serve metrics for Prometheus
+    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:2384")]
+    metrics_listen: String,
+    #[command(flatten)]
+    work: Work,
+    #[command(flatten)]
+    journal: JournalFlags,
+    #[command(flatten, next_help_heading = "To rebuild after a lost majority (without --fence, only to alert)")]
+    rebuild: rebuild::Flags,
+}
+
+#[derive(Args)]
+#[command(
+    mut_arg("journal", |flag| flag.hide(true)),
+    after_help = "\
+Examples:
+  etcd-adapter archive serve --from s3://backup/prod --at '2 hours ago' -- \\
+    --listen-client-urls http://127.0.0.1:2399 --advertise-client-urls http://127.0.0.1:2399
+  etcd-adapter archive serve --from journal:kubernetes --journal-endpoints 10.0.0.1:7400 --at 7000"
+)]
+pub struct Serve {
+    /// The archive, or `journal:NAME` to read the untrimmed entries of a running journal
+    #[arg(long, value_name = "PLACE")]
+    from: String,
+    #[command(flatten)]
+    when: When,
+    #[command(flatten)]
+    work: Work,
+    #[command(flatten)]
+    journal: JournalFlags,
+    /// Flags of an adapter, after `--`
+    #[arg(last = true, value_name = "FLAGS")]
+    flags: Vec<String>,
+}
+
+#[derive(Args, Default, PartialEq)]
+pub struct When {
+    /// `yesterday 14:03`, `today 09:30:15` or `2026-12-24 14:03` (days and times in UTC), `2 hours ago`, or a position
+    /// [default: the newest moment]
+    #[arg(long, value_name = "MOMENT")]
+    at: Option<Moment>,
+    /// The timeline, if the archive has several: see `archive list` [default: the latest one at that moment]
+    #[arg(long)]
+    timeline: Option<String>,
+}
+
+pub async fn run(command: Command) -> anyhow::Result<()> {
+    match command {
+        Command::Run(run) => archive(*run).await,
+        Command::List { from } => list(&Archive::open(&from)?).await,
+        Command::Serve(args) => serve(args).await,
+    }
+}
+
+async fn serve(Serve { from, when, work, journal, flags }: Serve) -> anyhow::Result<()> {
+    let work = work.begin()?;
+    let Past { journal, end, .. } = open(&from, &when, || Ok(journal.journal()?)).await?;
+    let config = ephemeral(flags)?;
+    let journal: Arc<dyn Journal> = Arc::new(AsOf::new(journal, end.until).await?);
+    let starting = Adapter::start_in(config, env(work.path()), Some(journal), None);
+    let mut adapter = unless_stopped(starting).await?;
+    println!("Serving the cluster as it was at {end}, at {}.", adapter.addresses.join(", "));
+    println!("What clients write here is kept in memory until this program ends.");
+    if let Some(error) = until_stopped(adapter.failed()).await? {
+        return Err(error);
+    }
+    adapter.shutdown().await;
+    Ok(())
+}
+
+pub fn connect(journal: &JournalConfig) -> anyhow::Result<Cluster> {
+    let connector = Arc::new(TcpConnector::new(journal.tls.clone(), journal.allow_plaintext)?);
+    Ok(Cluster::new(
+        journal.endpoints.clone(),
+        connector,
+        Settings { leader_timeout: LEADER_TIMEOUT, ..Settings::default() },
+    )?)
+}
+
+async fn archive(run: Run) -> anyhow::Result<()> {
+    let Run { to, every, checkpoint_every, keep, verify_every, metrics_listen, work, journal, rebuild } = run;
+    let journal = journal.journal()?;
+    let (archive, cluster) = (Archive::open(&to)?, connect(&journal)?);
+    let listener = TcpListener::bind(&metrics_listen).await;
+    let listener = listener.with_context(|| format!("cannot listen at {metrics_listen}: choose --metrics-listen"))?;
+    let rebuilder = rebuild.rebuilder(&journal, Some(archive.clone()), work.clone(), true)?;
+    let copier =
+        Copier { every, checkpoint_every, keep, ..Copier::new(cluster, journal.name.clone(), archive.clone()) };
+    let (name, metrics) = (journal.name.as_str(), &copier.metrics);
+    let verifying = async {
+        if verify_every.is_zero() {
+            return;
+        }
+        loop {
+            // Run the first trial as soon as the archive can be restored, because an archiver that is restarted often
+            // may never run for a whole `verify_every`. Later trials wait too, because a new timeline may have just
+            // begun. If the wait times out, run the trial anyway: it fails, and logs why nothing can be restored.
+            let _ = timeout(verify_every, until_restorable(&archive, name, every)).await;
+            let verified = async {
+                let (timeline, _) = choose(&archive, Some(name), Moment::Newest).await?;
+                let work = work.begin()?;
+                verify(&archive, timeline, &env(work.path())).await
+            };
+            match verified.await {
+                Ok((base, end)) => {
+                    metrics.last_verified.store(metrics::now_ms() / 1000, Ordering::Relaxed);
+                    tracing::info!(%base, %end, "the archive restores the right state");
+                }
+                Err(error) => {
+                    metrics.verify_failures.fetch_add(1, Ordering::Relaxed);
+                    tracing::error!("a trial restore of the archive failed: {error:#}");
+                }
+            }
+            sleep(verify_every).await;
+        }
+    };
+    let others = async { tokio::join!(verifying, rebuilder.watch(metrics), metrics::serve(listener, metrics.clone())) };
+    copier.run(until_stopped(others)).await??;
+    Ok(())
+}
+
+/// Waits until the archive can be replayed up to its end. `every` is the interval at which the copier writes to the
+/// archive, so checking more often would find nothing new.
+async fn until_restorable(archive: &Archive, name: &str, every: Duration) {
+    loop {
+        sleep(every.max(LIST_EVERY_MIN)).await;
+        if let Ok((_, contents)) = choose(archive, Some(name), Moment::Newest).await
+            && contents.end().is_some_and(|end| contents.bases_before(end).next().is_some())
+        {
+            return;
+        }
+    }
+}
+
+/// A journal that ends at a moment.
+pub struct Past {
+    pub journal: Arc<dyn Journal>,
+    pub end: End,
+    /// The journal's description, with its checkpoints. Whenever a replay reaches the position of one of these
+    /// checkpoints, the replayed state is compared with that checkpoint.
+    pub history: Description,
+    /// The highest generation in the archive, or the journal's own.
+    pub generation_max: u64,
+}
+
+/// Opens an archive or a running journal. `journal` says how to reach the latter.
+pub async fn open(
+    from: &str,
+    when: &When,
+    journal: impl Fn() -> anyhow::Result<JournalConfig>,
+) -> anyhow::Result<Past> {
+    let moment = when.at.unwrap_or(Moment::Newest);
+    if let Some(name) = from.strip_prefix(JOURNAL_PREFIX) {
+        let journal = JournalConfig { name: name.parse()?, ..journal()? };
+        let opened = async {
+            let running: Arc<dyn Journal> = Arc::new(connect(&journal)?.journal(&journal.name).await?);
+            anyhow::Ok((end_in_journal(&*running, moment).await?, running))
+        };
+        let (end, running) = opened.await.map_err(|error| match error.downcast_ref() {
+            Some(Error::Unavailable(_)) => error.context(
+                "no majority of the source's nodes answers. If they use TLS, pass the --journal-*-file flags. If a \
+                 majority is lost for good, run `etcd-adapter rebuild` (see lost-majority.md)",
+            ),
+            _ => error,
+        })?;
+        let journal = AsOf::new(running, end.until).await?;
+        let history = journal.describe().await?;
+        return Ok(Past { journal: Arc::new(journal), end, generation_max: history.generation, history });
+    }
+    let archive = Archive::open(from)?;
+    let timelines: Vec<_> = archive.timelines().await?.into_iter().map(|(timeline, _)| timeline).collect();
+    let (timeline, contents) = match &when.timeline {
+        Some(name) => {
+            let named = timelines.iter().find(|timeline| timeline.to_string() == *name);
+            let timeline = *named.context("the archive lacks this timeline: see `etcd-adapter archive list`")?;
+            (timeline, archive.contents(timeline).await?)
+        }
+        None => choose(&archive, journal().ok().as_ref().map(|journal| journal.name.as_str()), moment).await?,
+    };
+    let opened = async {
+        let end = end_in_archive(&archive, &contents, moment).await?;
+        anyhow::Ok((end, ArchivedJournal::open(&archive, timeline, end.until).await?))
+    };
+    let advice = || format!("cannot restore {moment} of the timeline {timeline} (--timeline chooses another)");
+    let (end, (journal, history)) = opened.await.with_context(advice)?;
+    let generation_max = timelines.iter().map(|timeline| timeline.generation).max().unwrap_or_default();
+    Ok(Past { journal: Arc::new(journal), end, history, generation_max })
+}
+
+async fn list(archive: &Archive) -> anyhow::Result<()> {
+    let row = |cells: [&str; 6]| {
+        let [timeline, journal, from, to, checkpoints, size] = cells;
+        println!("{timeline:<47}  {journal:<16}  {from:<19}  {to:<19}  {checkpoints:>11}  {size:>9}");
+    };
+    row(["TIMELINE", "JOURNAL", "FIRST MOMENT (UTC)", "LAST MOMENT (UTC)", "CHECKPOINTS", "SIZE"]);
+    for (timeline, record) in archive.timelines().await? {
+        let name = record.map_or_else(|| "(unreadable)".to_owned(), |record| record.name);
+        let contents = archive.contents(timeline).await?;
+        for stretch in contents.stretches() {
+            let size = format!("{:.1} MB", stretch.bytes as f64 / 1e6);
+            let (from, to) = (time(stretch.from_ms), time(stretch.to_ms));
+            row([&timeline.to_string(), &name, &from, &to, &stretch.checkpoints.to_string(), &size]);
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,128 @@
+//! Calls to running adapters: their capacity, their members, and the key that holds the partition table.
+
+use anyhow::{Context, bail, ensure};
+use etcd_replica::partitions::{KUBERNETES_KEY, TABLE_KEY, Table, Tier};
+use etcd_server::front::capacity::Capacity;
+use journal_client::transport::Channel;
+use proto::etcd::cluster_client::ClusterClient;
+use proto::etcd::kv_client::KvClient;
+use proto::etcd::request_op::Request::{RequestDeleteRange, RequestPut};
+use proto::etcd::{
+    Compare, DeleteRangeRequest, MemberListRequest, MemberListResponse, PutRequest, RangeRequest, RequestOp,
+    TxnRequest, compare,
+};
+use tonic::metadata::AsciiMetadataValue;
+
+use crate::rescue::{Access, call, request};
+
+#[derive(clap::Args)]
+pub struct Connection {
+    /// Client addresses of adapters
+    #[arg(long, value_name = "HOST:PORT,..", value_delimiter = ',', default_value = "127.0.0.1:2379")]
+    pub endpoints: Vec<String>,
+    #[command(flatten)]
+    access: Access,
+}
+
+/// A connection to one adapter, and a login that all adapters accept.
+pub struct Client<'a> {
+    access: &'a Access,
+    channel: Channel,
+    token: Option<AsciiMetadataValue>,
+}
+
+/// The table's key, as it was read.
+pub struct Stored {
+    pub text: String,
+    /// 0 if the key does not exist.
+    pub revision: i64,
+    pub is_kubernetes: bool,
+}
+
+impl Stored {
+    /// An invalid table has no tier, because adapters ignore all of it.
+    pub fn tier(&self) -> Option<&'static Tier> {
+        Table::parse(self.text.as_bytes()).ok()?.tier
+    }
+
+    /// The text, with the built-in partitions written out if it stands for them.
+    pub fn explicit(&self) -> String {
+        let is_built_in = Table::parse(self.text.as_bytes()).is_ok_and(|table| {
+            table.partitions.is_empty() && (table.tier.is_some() || (self.revision == 0 && self.is_kubernetes))
+        });
+        let own: String = self.text.lines().flat_map(|line| [line, "\n"]).collect();
+        if is_built_in { format!("{own}{}", Table::built_in()) } else { own }
+    }
+}
+
+impl Connection {
+    /// Connects to the first endpoint that answers, and reads the table.
+    pub async fn open(&self) -> anyhow::Result<(Client<'_>, Stored)> {
+        let mut failures = Vec::new();
+        for endpoint in &self.endpoints {
+            let opened = async {
+                let channel = self.access.channel(endpoint)?;
+                let token = self.access.log_in(channel.clone()).await?;
+                let client = Client { access: &self.access, channel, token };
+                let stored = client.read().await?;
+                anyhow::Ok((client, stored))
+            };
+            match opened.await {
+                Ok(opened) => return Ok(opened),
+                Err(error) => failures.push(format!("{endpoint}: {error:#}")),
+            }
+        }
+        bail!(failures.join("\n"))
+    }
+}
+
+impl Client<'_> {
+    pub async fn capacity(&self, address: &str) -> anyhow::Result<Capacity> {
+        let token = self.token.as_ref().map(|token| token.to_str()).transpose()?;
+        let page = self.access.certificates.page(address, "/adapter/capacity", token).await?;
+        serde_json::from_str(&page).context("the adapter runs another release: use that release's etcd-adapter")
+    }
+
+    pub async fn members(&self) -> anyhow::Result<MemberListResponse> {
+        let list = request(MemberListRequest { linearizable: true }, &self.token);
+        call(ClusterClient::new(self.channel.clone()).member_list(list)).await
+    }
+
+    async fn read(&self) -> anyhow::Result<Stored> {
+        let mut kv = KvClient::new(self.channel.clone());
+        let get = |key: &'static str| request(RangeRequest { key: key.into(), ..Default::default() }, &self.token);
+        let table = call(kv.range(get(TABLE_KEY))).await?.kvs.pop().unwrap_or_default();
+        let is_kubernetes = call(kv.range(get(KUBERNETES_KEY))).await?.count > 0;
+        let text = String::from_utf8_lossy(&table.value).into_owned();
+        Ok(Stored { text, revision: table.mod_revision, is_kubernetes })
+    }
+
+    /// Replaces the table if it is still `stored` (compare-and-swap), and says so. An empty text deletes the key.
+    pub async fn write(&self, stored: &Stored, text: &str) -> anyhow::Result<()> {
+        Table::parse(text.as_bytes())?;
+        if stored.text == text && (stored.revision == 0) == text.is_empty() {
+            println!("The table is like this already.");
+            return Ok(());
+        }
+        let key = bytes::Bytes::from(TABLE_KEY);
+        let write = if text.is_empty() {
+            RequestDeleteRange(DeleteRangeRequest { key: key.clone(), ..Default::default() })
+        } else {
+            RequestPut(PutRequest { key: key.clone(), value: text.to_owned().into(), ..Default::default() })
+        };
+        let compare = Compare {
+            result: compare::CompareResult::Equal.into(),
+            target: compare::CompareTarget::Mod.into(),
+            key,
+            target_union: Some(compare::TargetUnion::ModRevision(stored.revision)),
+            ..Default::default()
+        };
+        let success = vec![RequestOp { request: Some(write) }];
+        let txn = request(TxnRequest { compare: vec![compare], success, failure: Vec::new() }, &self.token);
+        let answer = call(KvClient::new(self.channel.clone()).txn(txn)).await;
+        let answer = answer.context("the change is not confirmed, and it is safe to run this command again")?;
+        ensure!(answer.succeeded, "another client changed the table meanwhile, so this command changed nothing");
+        println!("The table is changed for all adapters, at revision {}.", answer.header.unwrap_or_default().revision);
+        Ok(())
+    }
+}

@@ -1,0 +1,112 @@
+//! `etcd-adapter compare`: canary analysis. Judges one upgraded adapter or node against the others.
+//!
+//! This file fetches the pages, `sample` reads them, and `judge` decides. The command only reads, and needs no login.
+
+mod judge;
+mod sample;
+
+use std::time::Duration;
+
+use anyhow::ensure;
+use etcd_replica::config::LoadError;
+use futures::future::join_all;
+use journal_service::values::duration;
+use tokio::time::{Instant, sleep};
+
+use self::judge::{Round, Verdict, WINDOWS, judge};
+use self::sample::Sample;
+use crate::ask::Certificates;
+
+#[derive(clap::Args)]
+#[command(after_help = "\
+The canary is worse if it restarts, disagrees about the state, or fails in 3 of 30 windows while a baseline does not. \
+It is also worse if, in 27 windows, one measure is 25 % above that of the worst baseline.
+
+Exit codes: 0 pass, 1 worse, 2 bad command line, 3 too little data.
+
+Examples:
+  etcd-adapter compare --canary http://10.0.0.11:2381 --baseline http://10.0.0.12:2381,http://10.0.0.13:2381
+  etcd-adapter compare --canary 10.0.0.1:7401 --baseline 10.0.0.2:7401,10.0.0.3:7401 --for 1h")]
+pub struct Args {
+    /// The metrics address of the upgraded adapter or node
+    #[arg(long, value_name = "URL")]
+    canary: String,
+    /// The metrics addresses of the others. If the canary is among them, it is left out
+    #[arg(long, value_name = "URL,..", value_delimiter = ',', required = true)]
+    baseline: Vec<String>,
+    /// How long to watch
+    #[arg(long = "for", value_name = "TIME", default_value = "10m", value_parser = duration)]
+    length: Duration,
+    #[command(flatten)]
+    certificates: Certificates,
+}
+
+/// The error for the verdict "too little data", which has an exit code of its own.
+#[derive(Debug)]
+pub struct Undecided;
+
+impl std::fmt::Display for Undecided {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("the canary could not be judged")
+    }
+}
+
+impl std::error::Error for Undecided {}
+
+pub async fn run(Args { canary, baseline, length, certificates }: Args) -> anyhow::Result<()> {
+    let addresses: Vec<_> = [&canary].into_iter().chain(&baseline).map(|url| url.trim_end_matches('/')).collect();
+    for address in &addresses {
+        certificates.address(address).map_err(|error| LoadError::Invalid(vec![error.to_string()]))?;
+    }
+    let (began, mut rounds, mut problems) = (Instant::now(), Vec::new(), vec![None; addresses.len()]);
+    let (verdict, table) = loop {
+        let at = began.elapsed().as_secs_f64();
+        // Finish all probes first, because writing and reading the metrics would add to their times.
+        let probes = join_all(addresses.iter().map(|address| probe(&certificates, address))).await;
+        let fetching = addresses.iter().zip(probes).map(|(address, probe)| fetch(&certificates, address, probe));
+        let fetched = join_all(fetching).await;
+        for ((address, (_, problem)), last) in addresses.iter().zip(&fetched).zip(&mut problems) {
+            if let Some(new) = problem.as_ref().filter(|_| *problem != *last) {
+                println!("After {at:.0} s, {address}: {new}");
+            }
+            last.clone_from(problem);
+        }
+        let mut samples = fetched.into_iter().map(|(sample, _)| sample);
+        rounds.push(Round { at, canary: samples.next().flatten(), baselines: samples.collect() });
+        // Stop early, because later windows cannot undo "worse", and clients depend on the canary meanwhile.
+        let judged = judge(&rounds);
+        if rounds.len() > WINDOWS || matches!(judged.0, Verdict::Worse(_)) {
+            break judged;
+        }
+        sleep(length / WINDOWS as u32).await;
+    };
+    table.iter().for_each(|line| println!("{line}"));
+    println!("{verdict}");
+    ensure!(!matches!(verdict, Verdict::TooLittleData(_)), Undecided);
+    ensure!(verdict == Verdict::Pass, "the canary is worse");
+    Ok(())
+}
+
+/// The seconds that `/readyz` takes. An adapter does a linearizable read for it.
+async fn probe(certificates: &Certificates, address: &str) -> anyhow::Result<f64> {
+    let began = Instant::now();
+    certificates.page(address, "/readyz", None).await?;
+    Ok(began.elapsed().as_secs_f64())
+}
+
+/// Reads a process's metrics, and adds the result of its probe. Also returns why one of the two failed.
+async fn fetch(
+    certificates: &Certificates,
+    address: &str,
+    probe: anyhow::Result<f64>,
+) -> (Option<Sample>, Option<String>) {
+    let sample = match certificates.page(address, "/metrics", None).await.map(|page| Sample::read(&page)) {
+        Ok(Some(sample)) => sample,
+        Ok(None) => return (None, Some("these are not the metrics of an adapter or a node".to_owned())),
+        Err(error) => return (None, Some(format!("{error:#}"))),
+    };
+    match probe {
+        Ok(seconds) => (Some(Sample { probe: Some(seconds), ..sample }), None),
+        Err(error) => (Some(sample), Some(format!("not ready: {error:#}"))),
+    }
+}

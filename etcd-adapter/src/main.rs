@@ -1,0 +1,154 @@
+//! The programs `etcd-adapter` and `etcd`, which are one file. This crate owns the command line, and what the
+//! subcommands print. It may not know how a journal is applied or served: the libraries beside `src/` do that work.
+//!
+//! Without a subcommand, the program is an adapter ([`etcd_server::program`]), and takes etcd's flags. The subcommands
+//! move states into and out of journals ([`etcd_recovery`]), and query running adapters. Under the name `etcd`, the
+//! program takes the place of an etcd member ([`etcd_member`]).
+
+mod archive;
+mod ask;
+mod capacity;
+mod compare;
+mod flags;
+mod import;
+mod level;
+mod rebuild;
+mod rehearse;
+mod rescue;
+mod restore;
+mod usage;
+
+use std::process::ExitCode;
+
+use anyhow::Context;
+use clap::{FromArgMatches, Subcommand};
+use etcd_replica::config::{self, LoadError};
+use etcd_server::program::{self, USAGE};
+use etcd_server::supervisor::CHILD;
+use journal_service::command_line::{completions, print_completions};
+use journal_service::log::Log;
+use journal_service::stderr;
+
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
+/// Exit code of `compare` for too little data.
+const UNDECIDED: u8 = 3;
+
+/// The log filter of commands: warnings, and the progress of a replay.
+const COMMAND_LOG: &str = "warn,etcd_replica::boot::progress=info";
+
+const HELP: &str = "\
+Without a command, this program is an adapter. Every flag can also be set by a variable: ETCD_NAME for --name, but \
+JOURNAL_ENDPOINTS for --journal-endpoints, and likewise for all --journal-* flags. Most other etcd flags are accepted \
+but have no effect; a warning lists them.
+
+Examples:
+  etcd-adapter --ephemeral        # to try it out: no journal, no files
+  etcd-adapter --name cp1 --data-dir /run/etcd-adapter --journal-endpoints 127.0.0.1:7400
+  etcd-adapter --config-file etcd.yaml --journal-endpoints 127.0.0.1:7400";
+
+#[derive(Subcommand)]
+enum Command {
+    /// Create a journal from an etcd snapshot or a stopped etcd's data directory, with the same revisions
+    Import(import::Args),
+    /// Create or replace a journal from a snapshot, an archive, a journal, running adapters or a data directory
+    Restore(restore::Args),
+    /// After a lost majority: find the furthest copy of the journal, and continue it on new nodes
+    Rebuild(rebuild::Args),
+    /// Copy a journal to object storage continuously, and look at what was copied
+    #[command(subcommand)]
+    Archive(archive::Command),
+    /// Replay a journal or an archive with this release, and compare the states with those that adapters reported
+    Rehearse(rehearse::Args),
+    /// Watch one upgraded adapter or node beside the others, and say whether it is worse
+    Compare(compare::Args),
+    /// Raise the feature level now, instead of a day after an upgrade
+    RaiseLevel(level::Args),
+    /// Show each partition's use, quota and write rate, or change the partition table
+    Partitions(capacity::partitions::Args),
+    /// List the tiers with the present use, change the tier, or check whether hardware holds one
+    Tier(capacity::tier::Args),
+    /// Show the store's usage by key prefix, and the writes by client
+    Usage(usage::Args),
+    /// Show each adapter's journal position and state hash; at equal positions, the hashes must be equal
+    Hash(ask::HashArgs),
+}
+
+fn command() -> clap::Command {
+    Command::augment_subcommands(config::command())
+        .subcommand(completions("etcd-adapter"))
+        .args_conflicts_with_subcommands(true)
+        .after_help(HELP)
+}
+
+fn main() -> ExitCode {
+    let mut args: Vec<_> = std::env::args_os().collect();
+    // Test frameworks start a program named `etcd`, and may ask for an adapter without files.
+    let is_ephemeral = std::env::var("ETCD_EPHEMERAL").is_ok_and(|value| value == "true");
+    if !is_ephemeral && args.first().is_some_and(|program| etcd_member::is_named(program.as_ref())) {
+        return etcd_member::main(args);
+    }
+    // This word is no subcommand, because only a supervisor may use it.
+    let is_child = args.get(1).is_some_and(|arg| arg == CHILD);
+    if is_child {
+        args.remove(1);
+    }
+    let matches = command().get_matches_from(args.iter().cloned().map(config::with_two_dashes));
+    if print_completions(command, &matches) {
+        return ExitCode::SUCCESS;
+    }
+    let Some(name) = matches.subcommand_name() else { return program::main(&matches, args, is_child) };
+    let done = start(Command::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()));
+    stderr::flush();
+    let Err(error) = done else { return ExitCode::SUCCESS };
+    eprintln!("etcd-adapter {name}: {error:#}");
+    if error.is::<compare::Undecided>() {
+        return ExitCode::from(UNDECIDED);
+    }
+    if error.is::<LoadError>() { ExitCode::from(USAGE) } else { ExitCode::FAILURE }
+}
+
+/// Starts logging and a runtime, and runs a subcommand.
+fn start(command: Command) -> anyhow::Result<()> {
+    let is_server = matches!(command, Command::Archive(archive::Command::Run(_) | archive::Command::Serve(_)));
+    let level = std::env::var("RUST_LOG").unwrap_or_else(|_| if is_server { "info" } else { COMMAND_LOG }.into());
+    Log { level, json: false, outputs: Vec::new() }.begin(drop)?;
+    etcd_replica::process::private_files::begin();
+    // Reading a state blocks this thread for short periods. Worker threads keep the connections running meanwhile.
+    let runtime = tokio::runtime::Runtime::new().context("cannot start the async runtime")?;
+    let done = runtime.block_on(async {
+        match command {
+            Command::Import(args) => import::run(args).await,
+            Command::Restore(args) => restore::run(args).await,
+            Command::Rebuild(args) => rebuild::run(args).await,
+            Command::Archive(command) => archive::run(command).await,
+            Command::Rehearse(args) => rehearse::run(args).await,
+            Command::Compare(args) => compare::run(args).await,
+            Command::RaiseLevel(args) => level::raise(args).await,
+            Command::Partitions(args) => capacity::partitions::run(args).await,
+            Command::Tier(args) => capacity::tier::run(args).await,
+            Command::Usage(args) => usage::run(args).await,
+            Command::Hash(args) => ask::hash(args).await,
+        }
+    });
+    runtime.shutdown_background();
+    done
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_command_has_examples_that_parse() {
+        command().debug_assert();
+        assert_eq!(journal_service::command_line::help_faults(&command()), [""; 0]);
+    }
+
+    #[test]
+    fn a_value_may_be_named_like_a_subcommand() {
+        let matches = command().get_matches_from(["etcd-adapter", "--name", "restore", "--data-dir", "hash"]);
+        assert_eq!(matches.subcommand_name(), None);
+    }
+}

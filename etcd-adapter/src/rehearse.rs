@@ -1,0 +1,69 @@
+//! `etcd-adapter rehearse`: replays a cluster's entries with this release, and says whether it may be rolled out.
+
+use std::sync::Arc;
+
+use anyhow::Context;
+use etcd_recovery::archive::moment::Moment;
+use etcd_recovery::archive::store::Archive;
+use etcd_recovery::rehearsal;
+use etcd_recovery::restore::{choose, env};
+use etcd_recovery::transfer::unless_stopped;
+use etcd_replica::boot::replay::Findings;
+use journal_service::metrics::Process;
+use tokio::time::Instant;
+
+use crate::archive::{JOURNAL_PREFIX, connect};
+use crate::flags::{JournalFlags, Work};
+
+#[derive(clap::Args)]
+#[command(
+    mut_arg("journal", |flag| flag.hide(true)),
+    after_help = "\
+Run it with the new release before you upgrade. It changes nothing. The exit code is 0 for yes, and 1 for no or if the \
+source cannot be read.
+
+Examples:
+  etcd-adapter rehearse --from journal:kubernetes --journal-endpoints 10.0.0.1:7400
+  etcd-adapter rehearse --from s3://backup/prod --since '3 days ago'"
+)]
+pub struct Args {
+    /// An archive, or `journal:NAME` for a running journal
+    #[arg(long, value_name = "PLACE")]
+    from: String,
+    /// Replay at least the entries after this moment: `2 hours ago`, `2026-12-24 14:03` (UTC), or a position [default:
+    /// the second-newest checkpoint]
+    #[arg(long, value_name = "MOMENT")]
+    since: Option<Moment>,
+    #[command(flatten)]
+    work: Work,
+    #[command(flatten)]
+    journal: JournalFlags,
+}
+
+pub async fn run(args: Args) -> anyhow::Result<()> {
+    let began = Instant::now();
+    let Findings { from, to, evidence, slowest: (took, position) } =
+        unless_stopped(replay(args)).await.context("No")?;
+    println!("Replayed: positions {from} to {to}, in {:.1?} with the load of the state.", began.elapsed());
+    println!("Reports compared: {}, of which {} differ.", evidence.agreed + evidence.differed, evidence.differed);
+    println!("Slowest entry: {took:.1?}, at position {position}.");
+    if let Some(process) = Process::read() {
+        println!("Peak memory: {} MiB, with the mapped files of the store.", process.peak_bytes >> 20);
+    }
+    rehearsal::judge(evidence).context("No")?;
+    println!("Yes: this release computes the states that the adapters reported.");
+    Ok(())
+}
+
+async fn replay(Args { from, since, work, journal }: Args) -> anyhow::Result<Findings> {
+    let work = work.begin()?;
+    let env = env(work.path());
+    if let Some(name) = from.strip_prefix(JOURNAL_PREFIX) {
+        let journal = connect(&journal.journal()?)?.journal(&name.parse()?).await?;
+        return rehearsal::of_journal(Arc::new(journal), since, &env).await;
+    }
+    let archive = Archive::open(&from)?;
+    let name = journal.journal().ok().map(|journal| journal.name);
+    let (timeline, _) = choose(&archive, name.as_ref().map(|name| name.as_str()), Moment::Newest).await?;
+    rehearsal::of_archive(&archive, timeline, since, &env).await
+}
