@@ -12,6 +12,7 @@
 //! This crate sends no Raft messages. It touches the files of a running node only if a test explicitly asks for that.
 
 mod adapter;
+pub mod check;
 mod client;
 mod cluster;
 pub mod etcd;
@@ -24,6 +25,7 @@ mod ports;
 mod process;
 pub mod procfs;
 pub mod proxy;
+mod skipped;
 mod slow_disk;
 mod tls;
 mod zones;
@@ -34,5 +36,6 @@ pub use http::{Page, get};
 pub use node::Node;
 pub use ports::{Ports, is_free};
 pub use process::{Process, Signal, sibling_program};
+pub use skipped::skipped;
 pub use slow_disk::SlowDiskLibrary;
 pub use tls::{CertificateFiles, Renewal, certificate_files, issue};

@@ -19,7 +19,7 @@ async fn etcds_client_packages_work_on_a_real_journal() {
 async fn try_all(deployment: Deployment) {
     let repository = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let Some(program) = local_cluster::etcd::clients(repository).unwrap() else {
-        chaos::skipped("the Go client cannot be built");
+        local_cluster::skipped("the Go client cannot be built");
         return;
     };
     let endpoints: Vec<_> = deployment.adapters.iter().map(|adapter| adapter.endpoint().to_string()).collect();
@@ -60,7 +60,7 @@ async fn try_peer(peer: &str, command: impl Fn(String) -> Command) {
     let built = Command::new(build).stderr(Stdio::inherit()).output().unwrap();
     let printed = String::from_utf8(built.stdout).unwrap().trim().to_owned();
     if printed.is_empty() {
-        return chaos::skipped(&format!("the clients of chaos/peers/{peer} cannot be installed"));
+        return local_cluster::skipped(&format!("the clients of chaos/peers/{peer} cannot be installed"));
     }
     let deployment = Deployment::on_a_journal(1).await;
     let mut command = command(printed);

@@ -22,7 +22,7 @@ impl SteadyLoad {
     fn begin(deployment: &Deployment, duration: Duration) -> Option<SteadyLoad> {
         let repository = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
         let Some(program) = local_cluster::etcd::clients(repository).unwrap() else {
-            chaos::skipped("there is no Go client");
+            local_cluster::skipped("there is no Go client");
             return None;
         };
         let mut command = Command::new(program);

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use chaos::skipped;
+use local_cluster::skipped;
 use local_cluster::{get, procfs};
 
 use crate::support::{Deployment, wait_until};

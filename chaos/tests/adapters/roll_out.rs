@@ -62,7 +62,7 @@ impl Site {
     async fn start(kind: Canary) -> Option<Site> {
         let mut options = Options::default();
         let Some(slow_disk) = SlowDiskLibrary::preload(&mut options).unwrap() else {
-            chaos::skipped("there is no C compiler");
+            local_cluster::skipped("there is no C compiler");
             return None;
         };
         let dir = tempfile::tempdir().unwrap();

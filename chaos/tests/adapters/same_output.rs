@@ -13,7 +13,7 @@ use crate::support::{Deployment, Etcdctl, RunningCommand};
 async fn etcdctl_prints_the_same_for_an_adapter_and_etcd() {
     let repository = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let Some(program) = local_cluster::etcd::program(repository).unwrap() else {
-        return chaos::skipped("etcd cannot be built");
+        return local_cluster::skipped("etcd cannot be built");
     };
     let dir = tempfile::tempdir().unwrap();
     let etcd = Etcd::alone(&program, dir.path()).await.unwrap();

@@ -26,7 +26,7 @@ fn start_on_a_terminal(log_format: &str) -> Option<Vec<String>> {
 
 #[test]
 fn no_progress_bar_is_drawn_into_a_json_log() {
-    let Some(json) = start_on_a_terminal("json") else { return chaos::skipped("there is no `script`") };
+    let Some(json) = start_on_a_terminal("json") else { return local_cluster::skipped("there is no `script`") };
     let is_json = |line: &String| serde_json::from_str::<serde_json::Value>(line).is_ok();
     assert!(!json.is_empty() && json.iter().all(is_json), "{json:?}");
     let plain = start_on_a_terminal("console").unwrap();

@@ -4,9 +4,9 @@
 
 use std::time::Duration;
 
-use chaos::check::history::Outcome;
-use chaos::check::traffic::Load;
 use journal_client::{Error, Settings};
+use local_cluster::check::history::Outcome;
+use local_cluster::check::traffic::Load;
 use local_cluster::{Cluster, Options, Page};
 use tokio::time::sleep;
 

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use chaos::check::history::EntryId;
+use local_cluster::check::history::EntryId;
 use tokio::time::sleep;
 
 use crate::support::{ClusterTest, eventually};
@@ -57,7 +57,7 @@ async fn two_damaged_nodes_repair_each_other() {
     let mut test = ClusterTest::begin().await;
     let damaged: Vec<usize> = test.cluster.others(test.leader().await).map(|(number, _)| number).collect();
     test.end().await;
-    let entries = chaos::check::traffic::read_all(test.journal.as_ref()).await.unwrap();
+    let entries = local_cluster::check::traffic::read_all(test.journal.as_ref()).await.unwrap();
     sleep(Duration::from_millis(300)).await;
     for number in 0..3 {
         test.cluster.node(number).kill9();
@@ -118,7 +118,7 @@ async fn a_node_without_peers_reports_its_damage_and_waits() {
 /// has written its idle mark. The idle mark is a frame that proves that all earlier frames were synced.
 async fn stop_and_pick(test: &mut ClusterTest, damaged: usize, pick: impl Fn(&[Bytes]) -> Bytes) -> Bytes {
     test.end().await;
-    let entries = chaos::check::traffic::read_all(test.journal.as_ref()).await.unwrap();
+    let entries = local_cluster::check::traffic::read_all(test.journal.as_ref()).await.unwrap();
     sleep(Duration::from_millis(300)).await;
     test.cluster.node(damaged).kill9();
     let payloads: Vec<Bytes> = entries.into_iter().map(|(_, payload)| payload).collect();

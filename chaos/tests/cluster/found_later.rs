@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use chaos::check::traffic::{Load, Traffic};
 use journal_client::Journal;
 use local_cluster::Options;
+use local_cluster::check::traffic::{Load, Traffic};
 use proto::Position;
 use tokio::time::sleep;
 
@@ -39,7 +39,7 @@ async fn filled(options: Options) -> ClusterTest {
 /// Flips one bit in an early entry on a node. The entry is in a sealed segment, and no longer in memory. Returns the
 /// file and the offset.
 async fn damage_early_entry(test: &ClusterTest, number: usize) -> (PathBuf, u64) {
-    let entries = chaos::check::traffic::read_all(test.journal.as_ref()).await.unwrap();
+    let entries = local_cluster::check::traffic::read_all(test.journal.as_ref()).await.unwrap();
     let (_, payload) = &entries[20];
     let (file, at) = find(&test.cluster.node(number).dir(), payload).expect("the payload is in a file, unchanged");
     assert!(file.to_string_lossy().ends_with("0000000000000001.seg"), "{}", file.display());

@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use chaos::check::history::EntryId;
 use futures::future::join_all;
 use journal_client::{Entry, Journal};
 use local_cluster::Options;
+use local_cluster::check::history::EntryId;
 use tokio::time::sleep;
 
 use crate::file_flipped::{find, flip};

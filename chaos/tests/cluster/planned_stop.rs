@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use chaos::check::history::Outcome;
+use local_cluster::check::history::Outcome;
 use local_cluster::{Cluster, Options};
 use proto::NodeId;
 use tokio::time::{Instant, sleep};

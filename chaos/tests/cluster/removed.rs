@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use chaos::check::traffic::Load;
 use futures::StreamExt;
 use journal_client::{Change, Error, Journal, Settings, TailFrom, TrimPolicy};
+use local_cluster::check::traffic::Load;
 use local_cluster::{Cluster, Options};
 use proto::{JournalName, NodeId};
 

@@ -6,9 +6,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use chaos::check::traffic::Load;
 use journal_client::Change;
 use journal_server::view::View;
+use local_cluster::check::traffic::Load;
 use local_cluster::{Node, Options};
 use proto::NodeId;
 use tokio::time::{Instant, sleep};

@@ -1,8 +1,8 @@
 //! Entries of the smallest and largest sizes that can be configured.
 
-use chaos::check::traffic::read_all;
 use futures::future::join_all;
 use journal_client::{AppendError, Entry, Journal, Reason};
+use local_cluster::check::traffic::read_all;
 use local_cluster::{Cluster, Options};
 use proto::journal::journal_client::JournalClient;
 use proto::journal::{self as wire, AppendRequest};

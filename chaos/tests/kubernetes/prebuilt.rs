@@ -12,7 +12,7 @@ use crate::support::{Stack, TIMEOUT, repository};
 #[tokio::test]
 async fn objects_outlive_the_leader_the_store_and_the_api_server() {
     let Some(programs) = Programs::prebuilt(repository()).unwrap() else {
-        return chaos::skipped("there is no kube-apiserver");
+        return local_cluster::skipped("there is no kube-apiserver");
     };
     let stack = Stack::start_under(ControlPlane::prepare(programs).unwrap(), 1, |_, _| Vec::new()).await;
     let start = async |number| {

@@ -83,7 +83,7 @@ fn an_api_server_under_load_goes_through_the_switch_and_back() {
     let (Some(programs), Some(stock)) =
         (Programs::prebuilt(repository()).unwrap(), Stock::build(repository(), "3.6").unwrap())
     else {
-        return chaos::skipped("there is no kube-apiserver or no etcd");
+        return local_cluster::skipped("there is no kube-apiserver or no etcd");
     };
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let flags = vec!["--watch-progress-notify-interval=5s".into()];

@@ -8,7 +8,7 @@ use local_cluster::members::Stock;
 pub fn stock(version: &str) -> Option<Stock> {
     let stock = Stock::build(Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap(), version).unwrap();
     if stock.is_none() {
-        chaos::skipped(&format!("etcd {version} cannot be built"));
+        local_cluster::skipped(&format!("etcd {version} cannot be built"));
     }
     stock
 }

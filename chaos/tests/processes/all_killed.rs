@@ -36,6 +36,6 @@ async fn a_stopped_cluster_starts_again_from_its_directory() {
     let again = local_cluster::Cluster::start(options()).await.unwrap();
     assert_eq!(again.endpoints(), endpoints);
     let journal = again.journal("test").await.unwrap();
-    let entries = chaos::check::traffic::read_all(&journal).await.unwrap();
+    let entries = local_cluster::check::traffic::read_all(&journal).await.unwrap();
     assert_eq!(entries.len(), before.entries);
 }

@@ -86,7 +86,7 @@ async fn a_tier_is_set_for_all_adapters_and_skips_none_silently() {
     let ([first, second], mut client) = ([0, 1].map(|number| &deployment.adapters[number]), deployment.client(0));
     if !run(first, "tier").unwrap().contains("fit this adapter: small") {
         assert_has(&run(first, "tier set small").unwrap_err(), "and needs");
-        return chaos::skipped("this machine is too small for any tier");
+        return local_cluster::skipped("this machine is too small for any tier");
     }
     let table = "# ours\nacme default /acme/\n";
     run_with(first, "partitions set -", table).unwrap();

@@ -206,7 +206,7 @@ impl Etcdctl {
     pub fn at(endpoints: String) -> Option<Etcdctl> {
         let repository = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
         let Some(program) = local_cluster::etcd::etcdctl(repository).unwrap() else {
-            chaos::skipped("etcdctl cannot be built");
+            local_cluster::skipped("etcdctl cannot be built");
             return None;
         };
         Some(Etcdctl { program, endpoints, certificate_files: None })

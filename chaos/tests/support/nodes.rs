@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use chaos::check::history::History;
-use chaos::check::traffic::{Load, Traffic, read_all, read_to};
-use chaos::check::{Verdict, check};
 use journal_client::transport::{Connector, Io};
 use journal_client::{Admin, Journal, RecordedChange, RemoteJournal, Settings, TailFrom, TcpConnector};
+use local_cluster::check::history::History;
+use local_cluster::check::traffic::{Load, Traffic, read_all, read_to};
+use local_cluster::check::{Verdict, check};
 use local_cluster::{Cluster, Options};
 use proto::Position;
 use tokio::net::TcpSocket;
@@ -138,7 +138,7 @@ where
     }
 }
 
-pub use chaos::skipped;
+pub use local_cluster::skipped;
 
 /// A client that knows only these nodes, without certificates.
 pub fn client_of(endpoints: impl IntoIterator<Item = String>, settings: Settings) -> journal_client::Cluster {

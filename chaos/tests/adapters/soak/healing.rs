@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use chaos::check::health;
 use journal_client::Change;
+use local_cluster::check::health;
 use local_cluster::{Adapter, Cluster, Node, Options, Process, Signal, sibling_program};
 use parking_lot::Mutex;
 use proto::etcd::RangeRequest;

@@ -42,7 +42,7 @@ async fn random_faults_lose_no_write_and_skip_no_event() {
     println!("    SOAK_SEED={seed}");
     let mut options = Options { links: true, flags: NODE_FLAGS.map(String::from).into(), ..Options::default() };
     let Some(disks) = SlowDiskLibrary::preload(&mut options).unwrap() else {
-        return chaos::skipped("there is no C compiler for the slow disk");
+        return local_cluster::skipped("there is no C compiler for the slow disk");
     };
     let deployment = Deployment::on(options, ADAPTERS, |_| vec![ADAPTER_FLAG.into()]).await;
     let keep_logs = KeepLogsOnPanic { deployment: &deployment, seed };

@@ -176,7 +176,7 @@ async fn a_member_with_a_disk_90_percent_full_switches() {
     let script = r#"truncate -s 20G "$0" && mkfs.ext4 -q -m 0 -i 16777216 -J size=4 "$0" && mount -o loop "$0" "$1" &&
         chmod 700 "$1" && fallocate -l 18G "$1/ballast""#;
     if !Command::new("sh").args(["-c", script]).arg(image).arg(&disk.0).status().unwrap().success() {
-        return chaos::skipped("no file system can be mounted");
+        return local_cluster::skipped("no file system can be mounted");
     }
     members.iter().for_each(|member| member.start(Program::Stock).unwrap());
     members.wait_ready().await.unwrap();

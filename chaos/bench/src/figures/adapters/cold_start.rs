@@ -1,0 +1,107 @@
+//! How long an adapter that starts without a store takes to become ready. The adapter loads a checkpoint, then replays
+//! the entries after the checkpoint.
+
+use std::time::Duration;
+
+use anyhow::Context;
+use etcd_load::Profile;
+use journal_client::Journal;
+use tokio::time::{sleep, timeout};
+
+use super::super::{Comparison, Figure, Plan, Table, list, median, print_step, range};
+use super::scene::{Scene, closed_loop};
+use local_cluster::procfs;
+
+pub const NAMES: [&str; 2] = ["cold_start", "cold_start_growth"];
+
+const OBJECT_BYTES: usize = 1024;
+const SIZES: [u64; 3] = [100_000, 1_000_000, 5_000_000];
+/// Minimum number of journal entries after the checkpoint.
+const TAIL: u64 = 100_000;
+/// Timeout for writing the checkpoint. A checkpoint of 5 million objects takes a few minutes.
+const UPLOAD_MAX: Duration = Duration::from_secs(1800);
+
+pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
+    let mut medians = Vec::new();
+    let mut notes = Vec::new();
+    for objects in SIZES {
+        print_step(format!("{objects} objects of {OBJECT_BYTES} bytes, a checkpoint, and {TAIL} entries"));
+        let mut scene = Scene::adapters(plan, 1).await?;
+        let (checkpoint_bytes, tail) = prepare(&mut scene, objects).await?;
+        print_step("cold starts");
+        let mut times = Vec::new();
+        let mut memory = 0;
+        for _ in 0..plan.pairs {
+            times.push(scene.cold_start().await?.as_secs_f64());
+            let peaks = scene.first_replica().into_iter().map(procfs::peak_bytes);
+            memory = memory.max(peaks.sum::<Option<u64>>().context("the adapter runs")?);
+        }
+        scene.stop().await?;
+        let time = median(times.clone());
+        let note = format!(
+            "{objects} objects in a checkpoint of {:.0} MB, and {tail} entries: {} s, {:.0} MB/s of objects, at most \
+             {:.0} MB resident",
+            checkpoint_bytes as f64 / 1e6,
+            range(&times, 1),
+            objects as f64 * OBJECT_BYTES as f64 / 1e6 / time,
+            memory as f64 / 1e6
+        );
+        print_step(&note);
+        notes.push(note);
+        medians.push(time);
+    }
+    table.push(Figure {
+        name: NAMES[0].into(),
+        what:
+            "an adapter without its store, a million objects of 1 KiB and 100,000 entries after the checkpoint: from \
+               the start of the process to ready"
+                .into(),
+        unit: "s",
+        comparison: Comparison::Below,
+        target: 10.0,
+        value: Some(medians[1]),
+        note: notes.swap_remove(1),
+    });
+    table.push(Figure {
+        name: NAMES[1].into(),
+        what: "cold start with 5 million objects, relative to 5 times the cold start with one million".into(),
+        unit: "x",
+        comparison: Comparison::AtMost,
+        target: 1.2,
+        value: Some(medians[2] / medians[1] / 5.0),
+        note: format!("seconds for each size: {}", list(&medians, 1)),
+    });
+    Ok(())
+}
+
+/// Writes the objects, then one checkpoint, then at least [`TAIL`] more entries. Returns the size of the checkpoint in
+/// bytes, and the number of entries after the checkpoint.
+///
+/// Checkpoints are disabled while the objects are written, so that the first checkpoint holds all objects and begins at
+/// once. After each checkpoint, the adapter waits three times as long as the upload took before it begins the next, so
+/// a checkpoint of only some objects would delay the complete one.
+async fn prepare(scene: &mut Scene, objects: u64) -> anyhow::Result<(u64, u64)> {
+    const NEVER: u64 = 1 << 50;
+    scene.checkpoint_after(NEVER).await?;
+    scene.fill(objects, OBJECT_BYTES).await?;
+    scene.checkpoint_after(1).await?;
+    let journal = scene.journal().await?;
+    let registered = async {
+        loop {
+            if let Some(checkpoint) = journal.describe().await?.checkpoints.iter().find_map(|it| it.registered) {
+                return anyhow::Ok(checkpoint);
+            }
+            sleep(Duration::from_millis(100)).await;
+        }
+    };
+    let checkpoint = timeout(UPLOAD_MAX, registered).await.context("the adapter registered no checkpoint")??;
+    scene.checkpoint_after(NEVER).await?;
+    loop {
+        let tail = journal.check_tail().await?.tail.0 - checkpoint.position.0 - 1;
+        if tail >= TAIL {
+            return Ok((checkpoint.bytes, tail));
+        }
+        let load = closed_loop(Profile::Put, 8, 100, 64, 1);
+        scene.load("tail", etcd_load::LoadPlan { warm_up: Duration::ZERO, ..load }).await?;
+    }
+}

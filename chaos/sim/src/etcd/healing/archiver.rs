@@ -1,0 +1,186 @@
+//! The archivers of a world that heals itself. They run the production rebuild, with a fence that knows the truth.
+
+use std::cell::Cell;
+use std::future::{pending, poll_fn};
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use etcd_recovery::archive::copy::Copier;
+use etcd_recovery::archive::store::Archive;
+use etcd_recovery::blocked::Cause;
+use etcd_recovery::metrics::Metrics;
+use etcd_recovery::rebuild::{self, Event, Place, Rebuilder, Site, Survey, Work};
+use etcd_recovery::transfer::remote::Dialer;
+use etcd_replica::env::DataDirectory;
+use journal_client::{Cluster, Settings};
+use tokio::sync::Notify;
+use tokio::time::sleep;
+
+use super::ledger::Ledger;
+use super::site::Twins;
+use super::{HOLD, name};
+use crate::etcd::machine::Machine;
+use crate::planted_bugs::PlantedBug;
+use crate::wire::{EndOf, Host};
+use crate::world::World;
+
+pub const HOSTS: [Host; 2] = [Host(120), Host(121)];
+/// `--every` and `--checkpoint-every`. The archive lags by up to this time.
+const COPY_EVERY: Duration = Duration::from_secs(2);
+/// A killed archiver is started again after this time.
+const RESTART: Duration = Duration::from_millis(200);
+
+/// The flags and the surroundings of all archivers.
+pub struct Surroundings {
+    pub world: Arc<World>,
+    pub endpoints: Vec<String>,
+    pub adapters: Vec<Arc<Machine>>,
+    pub archive: Archive,
+    pub max_loss: Duration,
+    pub twins: Twins,
+    pub ledger: Ledger,
+}
+
+/// The machine of an archiver, which restarts the archiver whenever it is killed.
+#[derive(Default)]
+pub struct Archiver {
+    restart: Notify,
+    /// The waits of the rebuild after which the process is killed.
+    steps_left: Cell<Option<u32>>,
+    metrics: parking_lot::Mutex<Arc<Metrics>>,
+}
+
+impl Archiver {
+    /// The archiver runs from the first call of [`Archiver::restart`] on.
+    pub fn new(host: Host, surroundings: Rc<Surroundings>) -> Rc<Archiver> {
+        let archiver = Rc::new(Archiver::default());
+        let own = archiver.clone();
+        tokio::task::spawn_local(async move {
+            own.restart.notified().await;
+            loop {
+                own.run_until_killed(host, &surroundings).await;
+                surroundings.world.trace.counted("archiver-killed", host);
+                surroundings.world.wire.end(host, EndOf::Process);
+                sleep(RESTART).await;
+            }
+        });
+        archiver
+    }
+
+    pub fn restart(&self) {
+        self.restart.notify_one();
+    }
+
+    pub fn kill_after(&self, steps: u32) {
+        self.steps_left.set(Some(steps));
+    }
+
+    /// Why the archiver pages, if it does.
+    pub fn page(&self) -> Option<Cause> {
+        let blocked = *self.metrics.lock().rebuild_blocked.lock();
+        blocked.filter(|cause| cause.pages())
+    }
+
+    async fn run_until_killed(&self, host: Host, surroundings: &Rc<Surroundings>) {
+        let Surroundings { world, endpoints, adapters, archive, max_loss, .. } = &**surroundings;
+        let (net, metrics) = (Arc::new(world.wire.boot(host)), Arc::<Metrics>::default());
+        *self.metrics.lock() = metrics.clone();
+        let cluster = Cluster::new(endpoints.clone(), net.clone(), Settings::default()).expect("valid addresses");
+        let rebuilder = Rebuilder {
+            adapters: adapters.iter().map(|adapter| adapter.host.address()).collect(),
+            archive: Some(archive.clone()),
+            wait: HOLD,
+            max_loss: Some(*max_loss),
+            timeout: Duration::from_secs(2),
+            ..Rebuilder::new(cluster.clone(), name(), Dialer { connector: net, user: None }, surroundings.clone())
+        };
+        let mut watching = pin!(rebuilder.watch(&metrics));
+        let rebuilding = poll_fn(|context| match self.steps_left.take() {
+            Some(0) => Poll::Ready(()),
+            left => {
+                self.steps_left.set(left.map(|left| left - 1));
+                watching.as_mut().poll(context).map(|never| match never {})
+            }
+        });
+        // One archiver fills the archive. The other only rebuilds.
+        let copying = async {
+            if host == HOSTS[0] {
+                let copier = Copier::new(cluster.clone(), name(), archive.clone());
+                let _ = Copier { every: COPY_EVERY, checkpoint_every: COPY_EVERY, ..copier }.run(pending::<()>()).await;
+            }
+            pending().await
+        };
+        tokio::select! {
+            biased;
+            () = self.restart.notified() => {}
+            () = rebuilding => {}
+            () = copying => {}
+        }
+    }
+}
+
+#[async_trait(?Send)]
+impl Site for Surroundings {
+    async fn fence(&self, name: &str, address: &str) -> Result<(), String> {
+        let is_twin = self.twins.lock().iter().any(|(twin, _)| twin == name);
+        let is_adapter = self.adapters.iter().any(|it| it.host.address() == address && runs_with_store(it));
+        // The fence is asked only about machines that the archiver cannot reach.
+        let trusts_silence = self.world.bug == Some(PlantedBug::SilenceAsEvidence);
+        if (is_twin || is_adapter) && !self.ledger.fence_lies() && !trusts_silence {
+            return Err(format!("an earlier {name} still runs"));
+        }
+        Ok(())
+    }
+
+    fn work(&self) -> anyhow::Result<Work> {
+        Ok(Work::in_memory())
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.world.trace.wall_clock_ms()
+    }
+
+    fn on_event(&self, event: Event<'_>) {
+        let trace = &self.world.trace;
+        match event {
+            Event::Step(step) if step.starts_with("retired the node") => trace.counted("stray", step),
+            Event::Step(step) => trace.event(format_args!("archiver: {step}")),
+            Event::Blocked(blocked) if blocked.cause == Cause::Fence => trace.counted("fence-refusal", &blocked.why),
+            Event::Blocked(blocked) => trace.event(format_args!("archiver: {:?}: {}", blocked.cause, blocked.why)),
+            Event::Report(report) => {
+                let source = match report.source {
+                    Place::Log { .. } => "source-log",
+                    Place::Adapter { .. } => "source-adapter",
+                    Place::Archive => "source-archive",
+                };
+                let verdict = match report.verdict {
+                    rebuild::Verdict::NothingLost => "verdict-nothing-lost",
+                    rebuild::Verdict::MayBeLost => "verdict-may-be-lost",
+                    rebuild::Verdict::Lost { .. } => "verdict-lost",
+                };
+                trace.counted(source, format_args!("{:?} ends at {}", report.source, report.end));
+                trace.counted(verdict, format_args!("{:?}; unheard: {:?}", report.notes, report.unheard));
+                self.ledger.record_report(report);
+            }
+        }
+    }
+
+    fn on_survey(&self, survey: &mut Survey) {
+        if self.world.bug == Some(PlantedBug::SurvivorWins) && !survey.logs.is_empty() {
+            for summary in survey.adapters.values_mut().flatten() {
+                (summary.applied, summary.served) = (0, Some(0));
+            }
+            survey.archive = Ok(None);
+        }
+    }
+}
+
+/// An adapter that has restarted without its store is not the earlier machine. It answers no call until it has a journal.
+fn runs_with_store(adapter: &Machine) -> bool {
+    let stored = adapter.directory().0.killed().open().and_then(|store| store.load());
+    adapter.is_enabled() && (adapter.apply_status().is_some() || stored.is_ok_and(|state| state.is_some()))
+}

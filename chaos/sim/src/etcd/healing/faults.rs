@@ -1,0 +1,136 @@
+//! Random faults. They overlap, and follow each other both faster and slower than the cluster heals.
+
+use std::time::Duration;
+
+use rand::Rng;
+use rand::seq::{IndexedRandom, IteratorRandom};
+use tokio::time::sleep;
+
+use super::{HOLD, Healing, REPLACE_AFTER};
+use crate::etcd::machine::End;
+
+#[derive(Debug, Clone, Copy)]
+enum Fault {
+    LoseMachine,
+    LoseDisk,
+    LoseZone,
+    LoseMajority,
+    LoseAllDisks,
+    Twins,
+    Partition,
+    LoseAdapter,
+    KillArchiver,
+    MachinesReturn,
+    VolumesReturn,
+}
+
+/// The faults, each with its weight.
+const FAULTS: [(Fault, u32); 11] = [
+    (Fault::LoseMachine, 4),
+    (Fault::LoseDisk, 4),
+    (Fault::LoseZone, 3),
+    (Fault::LoseMajority, 4),
+    (Fault::LoseAllDisks, 1),
+    (Fault::Twins, 1),
+    (Fault::Partition, 2),
+    (Fault::LoseAdapter, 2),
+    (Fault::KillArchiver, 2),
+    (Fault::MachinesReturn, 2),
+    (Fault::VolumesReturn, 3),
+];
+
+impl Healing {
+    pub(super) async fn random_faults(&mut self) {
+        for _ in 0..self.rng.random_range(2..5) {
+            // A write just before the fault is the one that the fewest copies have.
+            let client = self.rng.random_range(0..self.clients.len());
+            self.clients[client].put().await;
+            let (fault, _) = *FAULTS.choose_weighted(&mut self.rng, |(_, weight)| *weight).expect("weights are valid");
+            self.inject(fault).await;
+            let healing = (REPLACE_AFTER + Duration::from_secs(4)).max(HOLD * 2);
+            let longest = *[Duration::from_millis(500), healing, healing].choose(&mut self.rng).expect("not empty");
+            self.pause(longest / 3, longest).await;
+        }
+    }
+
+    /// Sleeps for a random time in a range.
+    pub(super) async fn pause(&mut self, least: Duration, most: Duration) {
+        sleep(self.rng.random_range(least..=most)).await;
+    }
+
+    /// The slots of a random majority of the voters.
+    pub(super) fn majority(&mut self) -> Vec<usize> {
+        self.voters().into_iter().choose_multiple(&mut self.rng, self.world.profile.nodes / 2 + 1)
+    }
+
+    /// Cuts off all nodes except those in `slots`, so that they miss a write.
+    pub(super) async fn leave_behind_all_but(&mut self, slots: &[usize]) {
+        let others = (0..self.slots.len()).filter(|slot| !slots.contains(slot));
+        self.partition(&others.map(|slot| self.slots[slot].machine.host).collect::<Vec<_>>(), true);
+        for _ in 0..5 {
+            if self.clients[0].put().await {
+                return;
+            }
+        }
+    }
+
+    async fn inject(&mut self, fault: Fault) {
+        self.world.trace.event(format_args!("FAULT {fault:?}"));
+        let (slot, either) = (self.rng.random_range(0..self.slots.len()), self.rng.random_bool(0.5));
+        match fault {
+            Fault::LoseMachine => self.power_off(slot).await,
+            Fault::LoseDisk => self.lose_disks(&[slot], either).await,
+            Fault::LoseZone => {
+                let slots = self.lose_zone(self.slots[slot].zone).await;
+                if either {
+                    self.pause(Duration::ZERO, REPLACE_AFTER * 3).await;
+                    self.lose_disks(&slots, false).await;
+                }
+            }
+            Fault::LoseMajority => {
+                let (slots, is_stale) = (self.majority(), self.rng.random_bool(0.4));
+                if is_stale {
+                    self.leave_behind_all_but(&slots).await;
+                }
+                self.lose_disks(&slots, either).await;
+                if is_stale {
+                    self.reconnect();
+                }
+            }
+            Fault::LoseAllDisks => self.lose_disks(&(0..self.slots.len()).collect::<Vec<_>>(), either).await,
+            Fault::Twins if self.slots.iter().all(|slot| slot.machine.host == slot.address) => {
+                let slots = self.majority();
+                if either {
+                    self.ledger.make_fence_lie();
+                }
+                self.make_twins(&slots);
+                // The silent machines slow every survey down, so a rebuild needs about six times `HOLD` here.
+                self.pause(HOLD, HOLD * 10).await;
+                if self.rng.random_bool(0.5) {
+                    self.reconnect();
+                    self.pause(Duration::ZERO, HOLD).await;
+                }
+                self.power_off_twins().await;
+                self.reconnect();
+            }
+            Fault::Twins => {}
+            Fault::Partition => self.random_partition(),
+            Fault::LoseAdapter => {
+                let adapter = self.rng.random_range(0..self.clients.len());
+                self.stop_adapter(adapter, if either { End::Kill } else { End::Power });
+            }
+            Fault::KillArchiver => self.archivers[usize::from(either)].restart(),
+            Fault::MachinesReturn => {
+                self.reconnect();
+                self.restart_all();
+            }
+            Fault::VolumesReturn => self.return_volumes().await,
+        }
+    }
+
+    pub(super) fn random_partition(&mut self) {
+        let side: Vec<_> = self.hosts().into_iter().filter(|_| self.rng.random_bool(0.4)).collect();
+        let both_ways = self.rng.random_bool(0.7);
+        self.partition(&side, both_ways);
+    }
+}

@@ -1,4 +1,0 @@
-pub mod figures;
-pub mod journal;
-
-pub use etcd_load as load;

@@ -1,0 +1,49 @@
+//! The program `chaos`, which benchmarks and simulates clusters on this machine. This crate owns only its command line,
+//! and the tests in `tests/` that run whole programs. It may not know what a figure or a world does: see
+//! [`chaos_bench`] and [`chaos_sim`]. No part of `chaos/` is shipped.
+
+mod commands;
+mod interpose;
+
+use chaos_bench::journal::ping;
+use clap::{Parser, Subcommand};
+
+#[derive(Parser)]
+#[command(
+    name = "chaos",
+    version,
+    about = "Benchmarks real clusters on this machine, and simulates clusters under faults"
+)]
+struct Cli {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Run every benchmark that has a target, and write the table.
+    Figures(commands::figures::Args),
+    /// Run a load against an etcd endpoint, or two in turn, and report the results.
+    Load(commands::load::Args),
+    /// Simulate whole clusters under faults, by seed.
+    Sim(commands::sim::Args),
+    #[command(name = ping::SERVE, hide = true)]
+    PingServer,
+}
+
+fn main() -> std::process::ExitCode {
+    let cli = Cli::parse();
+    let done = match cli.command {
+        Command::Figures(args) => commands::figures::run(args),
+        Command::Load(args) => commands::load::run(args),
+        Command::Sim(args) => commands::sim::run(args),
+        Command::PingServer => ping::serve(),
+    };
+    match done {
+        Ok(()) => std::process::ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("chaos: {error:#}");
+            std::process::ExitCode::FAILURE
+        }
+    }
+}
