@@ -98,7 +98,7 @@ async fn a_directory_that_has_lost_a_part_begins_no_empty_cluster() {
     for (part, why) in [
         (wal, "has lost its data: remove it and add it again"),
         (member.data_dir().join("member"), "member.json is gone"),
-        (member.data_dir().join("member/member.json"), "has the fence, but no member.json"),
+        (member.data_dir().join("member/member.json"), "has the guard file, but no member.json"),
     ] {
         std::fs::rename(&part, &away).unwrap();
         refuses(member, why).await;

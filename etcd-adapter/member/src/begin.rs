@@ -96,7 +96,7 @@ pub async fn form(member: &Member, mut record: Record) -> anyhow::Result<()> {
         }
     }
     let plan = record.node.clone().context("the record of a forming member names no node")?;
-    directory.set_fence("")?;
+    directory.set_guard_file("")?;
     node.start(&plan)?;
     let others = record.peers.iter().filter_map(|url| config::url(url).ok()).collect();
     let initial = Initial { address: plan.address, others, is_new: true };
@@ -154,7 +154,7 @@ fn undo(member: &Member) -> anyhow::Result<()> {
         let deleted = std::fs::remove_dir_all(&directory.node);
         deleted.with_context(|| format!("cannot delete {}", directory.node.display()))?;
     }
-    directory.lift_fence()?;
+    directory.remove_guard_file()?;
     directory.remove_record()
 }
 

@@ -1,13 +1,13 @@
-//! A member's data directory: its layout, its lock, its state, and the fence.
+//! A member's data directory: its layout, its lock, its state, and the guard file.
 //!
 //! All files are below `member/`, because operators and kubeadm wipe, copy and replace that directory:
 //!
 //! ```text
-//! member/snap            the fence: a regular file where etcd needs a directory, so that stock etcd exits
+//! member/snap            the guard file: a regular file where etcd needs a directory, so that stock etcd exits
 //! member/member.json     the record: how this member came to its journal
 //! member/journal/        the node's data directory (WAL-DIR/journal with --wal-dir)
 //! member/adapter/        the adapter's store (or ETCD_STORE_DIR)
-//! member/snap.etcd/      etcd's `snap` directory, while the fence has its place
+//! member/snap.etcd/      etcd's `snap` directory, while the guard file has its place
 //! member/etcd-before/    etcd's files after a switch, as a data directory of their own
 //! ```
 //!
@@ -28,12 +28,12 @@ use serde::{Deserialize, Serialize};
 
 use super::settings::Settings;
 
-const FENCE: &str = "snap";
-/// etcd's `snap` directory while the fence is set.
+const GUARD_FILE: &str = "snap";
+/// etcd's `snap` directory while the guard file is set.
 pub const ETCD_SNAP: &str = "snap.etcd";
 const RECORD: &str = "member.json";
 
-const FENCE_TEXT: &str = "\
+const GUARD_TEXT: &str = "\
 This member keeps its data in a journal, which stock etcd cannot read. This file has the place of etcd's directory
 `snap`, so that stock etcd exits here, instead of serving an empty or outdated cluster. Do not delete it.
 To go back to stock etcd, run the program that wrote this file on all members, with ETCD_ENGINE=etcd.
@@ -49,9 +49,9 @@ pub enum State {
     Empty,
     /// The files of a stock etcd member.
     Etcd,
-    /// The fence without a record: a switch to the journal was interrupted, and may have been decided either way.
-    Fenced,
-    /// The member belongs to a journal, or is about to form one. The fence may be missing.
+    /// The guard file without a record: a switch to the journal was interrupted, and may have been decided either way.
+    Guarded,
+    /// The member belongs to a journal, or is about to form one. The guard file may be missing.
     Journal(Record),
 }
 
@@ -137,8 +137,8 @@ impl Directory {
 
     /// Finds out what the directory holds. Fails if it holds two histories.
     pub fn state(&self) -> anyhow::Result<State> {
-        let is_fenced = self.is_fenced();
-        let has_etcd = !is_fenced && (self.member.join("snap/db").exists() || !self.wal_files()?.is_empty());
+        let is_guarded = self.is_guarded();
+        let has_etcd = !is_guarded && (self.member.join("snap/db").exists() || !self.wal_files()?.is_empty());
         Ok(match self.read::<Record>(RECORD)? {
             Some(_) if has_etcd => bail!(
                 "{} holds both etcd's data and a journal that replaced it: move one away (etcd's are member/snap and \
@@ -147,7 +147,7 @@ impl Directory {
                 self.wal.display()
             ),
             Some(record) => State::Journal(record),
-            None if is_fenced => State::Fenced,
+            None if is_guarded => State::Guarded,
             None if has_etcd => State::Etcd,
             None => State::Empty,
         })
@@ -209,40 +209,41 @@ impl Directory {
         }
     }
 
-    pub fn is_fenced(&self) -> bool {
-        self.member.join(FENCE).is_file()
+    pub fn is_guarded(&self) -> bool {
+        self.member.join(GUARD_FILE).is_file()
     }
 
-    /// Sets the fence, with `note` as its last line. etcd's `snap` directory, if there is one, becomes [`ETCD_SNAP`] in
-    /// the same step. So there is no moment at which stock etcd finds neither, and would begin an empty cluster.
-    pub fn set_fence(&self, note: &str) -> anyhow::Result<()> {
-        let text = format!("{FENCE_TEXT}{note}\n");
-        if !self.member.join(FENCE).is_dir() {
-            return self.write_text(FENCE, &text);
+    /// Sets the guard file, with `note` as its last line. etcd's `snap` directory, if there is one, becomes
+    /// [`ETCD_SNAP`] in the same step. So there is no moment at which stock etcd finds neither, and would begin an
+    /// empty cluster.
+    pub fn set_guard_file(&self, note: &str) -> anyhow::Result<()> {
+        let text = format!("{GUARD_TEXT}{note}\n");
+        if !self.member.join(GUARD_FILE).is_dir() {
+            return self.write_text(GUARD_FILE, &text);
         }
         // This fails if a directory has that name, so no older copy of etcd's files is overwritten.
         self.write_text(ETCD_SNAP, &text)?;
         self.exchange()
     }
 
-    /// Gives the fence's place to the directory [`ETCD_SNAP`], in one step. Without that directory, deletes the fence.
-    /// Can be repeated.
-    pub fn lift_fence(&self) -> anyhow::Result<()> {
+    /// Gives the guard file's place to the directory [`ETCD_SNAP`], in one step. Without that directory, deletes the
+    /// guard file. Can be repeated.
+    pub fn remove_guard_file(&self) -> anyhow::Result<()> {
         let other = self.member.join(ETCD_SNAP);
-        if self.is_fenced() {
-            if other.is_dir() { self.exchange()? } else { self.remove(FENCE)? }
+        if self.is_guarded() {
+            if other.is_dir() { self.exchange()? } else { self.remove(GUARD_FILE)? }
         }
         if other.is_file() { self.remove(ETCD_SNAP) } else { Ok(()) }
     }
 
     fn exchange(&self) -> anyhow::Result<()> {
-        let (fence, other) = (self.member.join(FENCE), self.member.join(ETCD_SNAP));
-        let exchanged = renameat_with(CWD, &fence, CWD, &other, RenameFlags::EXCHANGE).map_err(io::Error::from);
+        let (guard_file, other) = (self.member.join(GUARD_FILE), self.member.join(ETCD_SNAP));
+        let exchanged = renameat_with(CWD, &guard_file, CWD, &other, RenameFlags::EXCHANGE).map_err(io::Error::from);
         let synced = exchanged.and_then(|()| sync(&self.member));
-        synced.with_context(|| format!("cannot exchange {} and {}", fence.display(), other.display()))
+        synced.with_context(|| format!("cannot exchange {} and {}", guard_file.display(), other.display()))
     }
 
-    /// Moves etcd's files out of a fenced directory, into `member/etcd-before`, or `member/etcd-before.2` and so on if
+    /// Moves etcd's files out of a guarded directory, into `member/etcd-before`, or `member/etcd-before.2` and so on if
     /// that is taken. With `--wal-dir`, the log moves into a directory of that name there. Can be repeated.
     pub fn keep_etcd_files(&self) -> anyhow::Result<()> {
         let snap = self.member.join(ETCD_SNAP);
@@ -333,16 +334,16 @@ mod tests {
     }
 
     #[test]
-    fn lifting_the_fence_gives_etcd_its_directory_back() {
+    fn removing_the_guard_file_gives_etcd_its_directory_back() {
         let dir = tempfile::tempdir().unwrap();
         let directory = empty(dir.path(), "");
         add_etcd_files(&directory, "data");
         for _ in 0..2 {
-            directory.set_fence("note").unwrap();
-            assert_eq!(directory.state().unwrap(), State::Fenced);
+            directory.set_guard_file("note").unwrap();
+            assert_eq!(directory.state().unwrap(), State::Guarded);
         }
         for _ in 0..2 {
-            directory.lift_fence().unwrap();
+            directory.remove_guard_file().unwrap();
             assert_eq!(directory.state().unwrap(), State::Etcd);
         }
         assert_eq!(fs::read_to_string(directory.member.join("snap/db")).unwrap(), "data");
@@ -355,9 +356,9 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let directory = empty(dir.path(), flag);
             for content in ["first", "second"] {
-                directory.lift_fence().unwrap();
+                directory.remove_guard_file().unwrap();
                 add_etcd_files(&directory, content);
-                directory.set_fence("").unwrap();
+                directory.set_guard_file("").unwrap();
                 directory.keep_etcd_files().unwrap();
                 directory.keep_etcd_files().unwrap();
             }

@@ -13,8 +13,8 @@ use super::directory::{Origin, Record};
 use super::peers::nodes_in;
 use super::settings::{Engine, address_of};
 
-/// Interval between two checks that the fence is there.
-const FENCE_EVERY: Duration = Duration::from_secs(1);
+/// Interval between two checks that the guard file is there.
+const GUARD_EVERY: Duration = Duration::from_secs(1);
 /// Interval between two looks for the file of a new node.
 const NODE_FILE_EVERY: Duration = Duration::from_millis(10);
 
@@ -24,8 +24,8 @@ pub async fn serve(member: &Member, mut record: Record) -> anyhow::Result<()> {
     let Member { directory, node, adapter, .. } = member;
     let node_id = directory.node_file()?.map(|file| file.node_id.0);
     ensure!(record.node.is_none() || record.node_id.is_none_or(|id| Some(id) == node_id), lost_data(&member.settings));
-    if !directory.is_fenced() {
-        directory.set_fence("")?;
+    if !directory.is_guarded() {
+        directory.set_guard_file("")?;
     }
     if record.was_forced != member.settings.force_new_cluster {
         record.was_forced = member.settings.force_new_cluster;
@@ -49,7 +49,7 @@ pub async fn serve(member: &Member, mut record: Record) -> anyhow::Result<()> {
             member.was_ready.cancel();
             warn_of_users(member).await;
         };
-        tokio::join!(ready, keep_fence(member));
+        tokio::join!(ready, keep_guard_file(member));
         Ok(())
     };
     tokio::select! {
@@ -82,15 +82,15 @@ fn adapter_plan(member: &Member, record: &Record) -> anyhow::Result<AdapterPlan>
     })
 }
 
-/// Sets the fence again if it is deleted, because the next start may be stock etcd's.
-async fn keep_fence(member: &Member) {
+/// Sets the guard file again if it is deleted, because the next start may be stock etcd's.
+async fn keep_guard_file(member: &Member) {
     let directory = &member.directory;
     loop {
-        sleep(FENCE_EVERY).await;
+        sleep(GUARD_EVERY).await;
         // A directory without the record is being wiped or replaced, and must stay as the operator leaves it.
         if directory.member.join("member.json").exists() && !directory.member.join("snap").exists() {
-            let error = directory.set_fence("").err().map(|error| format!("{error:#}"));
-            tracing::warn!(error, "the fence member/snap was deleted, and is set again");
+            let error = directory.set_guard_file("").err().map(|error| format!("{error:#}"));
+            tracing::warn!(error, "the guard file member/snap was deleted, and is set again");
         }
     }
 }

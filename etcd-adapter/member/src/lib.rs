@@ -135,9 +135,9 @@ async fn run_engines(member: &Arc<Member>) -> anyhow::Result<()> {
                 stop.run_until_cancelled(switch::take_over(member)).await.transpose()?;
             }
             State::Etcd => run_etcd(member).await?,
-            State::Fenced => bail!(
-                "{} has the fence, but no member.json: part of it is lost. Bring it back whole, or remove this member \
-                 and add it again",
+            State::Guarded => bail!(
+                "{} has the guard file, but no member.json: part of it is lost. Bring it back whole, or remove this \
+                 member and add it again",
                 member.directory.member.display()
             ),
             State::Journal(record) if record.origin == Origin::Forming => {

@@ -15,7 +15,7 @@ const STEPS: [&str; 10] = [
     "importing",
     "imported",
     "checking",
-    "fencing",
+    "guarding",
     "checked",
     "committed",
     "settled",
@@ -152,7 +152,7 @@ fn job_of(member: &Member, log: &mut Log) -> u32 {
         if let Some(job) = member.child("switch-job") {
             return job;
         }
-        assert!(member.runs() && log.count("fencing") == 0, "the job was too fast");
+        assert!(member.runs() && log.count("guarding") == 0, "the job was too fast");
     }
 }
 

@@ -5,8 +5,8 @@
 //! | `member/snap` | May start |
 //! |---|---|
 //! | a directory | stock etcd |
-//! | a file, the fence | the adapter |
-//! | a fence that names an attempt ([`Undecided`]) | neither, until the attempt's verdict has been read |
+//! | a file, the guard file | the adapter |
+//! | a guard file that names an attempt ([`Undecided`]) | neither, until the attempt's verdict has been read |
 //!
 //! That rename is the last step of a commit and of a roll-back. The steps before it may be repeated, so a member that
 //! crashes reads the verdict again, and begins anew.
@@ -26,9 +26,9 @@ use super::rule::{Node, Terms, Verdict};
 use crate::directory::{Directory, ETCD_SNAP, NodePlan, Origin, Record, State, create_dir, rename};
 use crate::settings::{Engine, Settings};
 
-/// The line of a fence that names an attempt begins with this.
+/// The line of a guard file that names an attempt begins with this.
 const UNDECIDED: &str = "undecided: ";
-/// The line of a fence that commits a takeover begins with this, and continues with the member's record.
+/// The line of a guard file that commits a takeover begins with this, and continues with the member's record.
 const TAKEN_OVER: &str = "taken over: ";
 /// The plan of a spare node: one that holds nothing of value, because etcd has the data.
 const SPARE: &str = "switch-node.json";
@@ -81,18 +81,18 @@ impl<'a> Files<'a> {
         self.settings.wal_dir.as_ref().map_or_else(|| self.path(NEXT).join("wal"), |dir| dir.join(NEXT))
     }
 
-    /// The attempt that the fence names. Fails if the directory does not show which engine has the data.
+    /// The attempt that the guard file names. Fails if the directory does not show which engine has the data.
     pub fn undecided(&self) -> anyhow::Result<Option<Undecided>> {
-        let (fence, root) = (self.path("snap"), self.directory.root.display());
-        if self.directory.is_fenced() {
+        let (guard_file, root) = (self.path("snap"), self.directory.root.display());
+        if self.directory.is_guarded() {
             return self.note(UNDECIDED);
         }
         let state = self.directory.state()?;
         let names = if matches!(state, State::Journal(_)) { [NEXT, SPARE] } else { [NEXT, ETCD_SNAP] };
         ensure!(
-            fence.try_exists()? || !names.iter().any(|name| self.path(name).exists()),
+            guard_file.try_exists()? || !names.iter().any(|name| self.path(name).exists()),
             "{} was deleted during a switch: remove this member, and add it again",
-            fence.display()
+            guard_file.display()
         );
         ensure!(
             state != State::Etcd || self.spare()?.is_some() || self.directory.node_file()?.is_none(),
@@ -172,11 +172,11 @@ impl<'a> Files<'a> {
     }
 
     /// From here on, neither engine starts before the attempt's verdict has been read. Call it before saying `Checked`.
-    pub fn fence(&self, undecided: &Undecided) -> anyhow::Result<()> {
-        self.directory.set_fence(&format!("{UNDECIDED}{}", serde_json::to_string(undecided)?))
+    pub fn guard(&self, undecided: &Undecided) -> anyhow::Result<()> {
+        self.directory.set_guard_file(&format!("{UNDECIDED}{}", serde_json::to_string(undecided)?))
     }
 
-    /// Carries out the verdict of the attempt that the fence names.
+    /// Carries out the verdict of the attempt that the guard file names.
     pub fn settle(&self, undecided: &Undecided, verdict: &Verdict) -> anyhow::Result<()> {
         let directory = &self.directory;
         match (verdict, undecided.terms.to) {
@@ -192,42 +192,43 @@ impl<'a> Files<'a> {
                 directory.write(SPARE, &undecided.plan)?;
                 directory.remove(TRIED)?;
                 directory.remove_record()?;
-                self.lift_fence()
+                self.remove_guard_file()
             }
-            (Verdict::Aborted(_), Engine::Journal) => self.lift_fence(),
-            (Verdict::Aborted(_), Engine::Etcd) => directory.set_fence(""),
+            (Verdict::Aborted(_), Engine::Journal) => self.remove_guard_file(),
+            (Verdict::Aborted(_), Engine::Etcd) => directory.set_guard_file(""),
         }
     }
 
-    /// Gives a fenced directory to the journal. Can be repeated, until the last step has removed the fence's note.
+    /// Gives a guarded directory to the journal. Can be repeated, until the last step has removed the guard file's
+    /// note.
     fn commit(&self, record: &Record) -> anyhow::Result<()> {
         self.directory.keep_etcd_files()?;
         self.directory.keep_record(record)?;
         self.directory.remove(SPARE)?;
         self.directory.remove(TRIED)?;
-        self.directory.set_fence("")
+        self.directory.set_guard_file("")
     }
 
     /// Commits the takeover of a single member, which needs no verdict.
     pub fn take_over(&self, record: &Record) -> anyhow::Result<()> {
-        self.directory.set_fence(&format!("{TAKEN_OVER}{}", serde_json::to_string(record)?))?;
+        self.directory.set_guard_file(&format!("{TAKEN_OVER}{}", serde_json::to_string(record)?))?;
         self.commit(record)
     }
 
-    /// Completes a takeover that was interrupted after it had set the fence.
+    /// Completes a takeover that was interrupted after it had set the guard file.
     pub fn complete_takeover(&self) -> anyhow::Result<()> {
         self.note(TAKEN_OVER)?.map_or(Ok(()), |record| self.commit(&record))
     }
 
-    /// The value in the fence's line that begins with `start`.
+    /// The value in the guard file's line that begins with `start`.
     fn note<T: DeserializeOwned>(&self, start: &str) -> anyhow::Result<Option<T>> {
-        if !self.directory.is_fenced() {
+        if !self.directory.is_guarded() {
             return Ok(None);
         }
-        let fence = self.path("snap");
-        let text = fs::read_to_string(&fence).with_context(|| format!("cannot read {}", fence.display()))?;
+        let guard_file = self.path("snap");
+        let text = fs::read_to_string(&guard_file).with_context(|| format!("cannot read {}", guard_file.display()))?;
         let json = text.lines().find_map(|line| line.strip_prefix(start));
-        json.map(serde_json::from_str).transpose().with_context(|| format!("{} is damaged", fence.display()))
+        json.map(serde_json::from_str).transpose().with_context(|| format!("{} is damaged", guard_file.display()))
     }
 
     fn record(&self, Undecided { node, plan, terms, .. }: &Undecided) -> Record {
@@ -240,10 +241,10 @@ impl<'a> Files<'a> {
     }
 
     /// Without its `snap` directory, stock etcd could begin an empty cluster.
-    fn lift_fence(&self) -> anyhow::Result<()> {
+    fn remove_guard_file(&self) -> anyhow::Result<()> {
         let snap = self.path(ETCD_SNAP);
         ensure!(snap.is_dir(), "{} is missing: remove this member, and add it again", snap.display());
-        self.directory.lift_fence()
+        self.directory.remove_guard_file()
     }
 
     /// Deletes what an attempt has left. The member must not be undecided.
@@ -254,7 +255,7 @@ impl<'a> Files<'a> {
         Ok([self.next_wal(), self.path(NEXT), self.work()].iter().try_for_each(|dir| remove(dir))?)
     }
 
-    /// Fails unless a fence can be set. That needs a file system that can exchange two names.
+    /// Fails unless a guard file can be set. That needs a file system that can exchange two names.
     pub fn check_exchange(&self) -> anyhow::Result<()> {
         let (file, dir) = (self.work().join("file"), self.work().join("dir"));
         remove(&self.work())?;
@@ -309,7 +310,7 @@ mod tests {
         }
     }
 
-    fn fence(files: &Files<'_>, to: Engine) -> Undecided {
+    fn guard(files: &Files<'_>, to: Engine) -> Undecided {
         if to == Engine::Etcd {
             put(files.work().join("member/snap/db"), "new");
             put(files.work().join("member/wal/0.wal"), "new");
@@ -317,7 +318,7 @@ mod tests {
         }
         let terms = Terms { to, nodes: [(3, "a:1".into())].into() };
         let undecided = Undecided { lineage: 1, attempt: 2, node: 3, plan: plan(), terms };
-        files.fence(&undecided).unwrap();
+        files.guard(&undecided).unwrap();
         assert_eq!(files.undecided().unwrap().as_ref(), Some(&undecided));
         undecided
     }
@@ -325,9 +326,9 @@ mod tests {
     /// Returns the texts of etcd's database and log, or `None` if the journal serves. The verdict is carried out twice,
     /// as after a crash just before the last rename.
     fn switch(files: &Files<'_>, to: Engine, verdict: &Verdict) -> Option<[String; 2]> {
-        let undecided = fence(files, to);
+        let undecided = guard(files, to);
         files.settle(&undecided, verdict).unwrap();
-        files.fence(&undecided).unwrap();
+        files.guard(&undecided).unwrap();
         files.settle(&undecided, verdict).unwrap();
         assert_eq!(files.undecided().unwrap(), None);
         files.tidy().unwrap();
@@ -352,13 +353,13 @@ mod tests {
     }
 
     #[test]
-    fn a_fence_that_is_deleted_before_the_verdict_is_missed() {
+    fn a_guard_file_that_is_deleted_before_the_verdict_is_missed() {
         for to in [Engine::Journal, Engine::Etcd] {
             with_etcd(|files| {
                 if to == Engine::Etcd {
                     switch(files, Engine::Journal, &Verdict::Committed);
                 }
-                fence(files, to);
+                guard(files, to);
                 fs::remove_file(files.path("snap")).unwrap();
                 assert!(files.undecided().unwrap_err().to_string().contains("was deleted during a switch"));
             });

@@ -347,7 +347,7 @@ fn label(member: &Member) -> String {
 }
 
 /// Fails unless the members are exactly those that take part in the attempt, and all have started and vote. A member
-/// that takes no part would not be fenced.
+/// that takes no part would not be guarded.
 fn check_members(members: &[Member], nodes: &BTreeMap<Node, String>) -> anyhow::Result<()> {
     for member in members {
         let (name, takes_part) = (label(member), nodes.values().any(|node| member.address() == Some(node.as_str())));

@@ -7,12 +7,13 @@
 //!
 //! There are never two histories:
 //!
-//! 1. A member says `Checked` only after its fence names the attempt, and only if its engine has not run since it said
-//!    `Stopped`. A process that starts takes no part in an attempt that its predecessor had joined.
-//! 2. An attempt commits only if every member has said `Checked`. So then every old engine is fenced, and the new data
+//! 1. A member says `Checked` only after its guard file names the attempt, and only if its engine has not run since it
+//!    said `Stopped`. A process that starts takes no part in an attempt that its predecessor had joined.
+//! 2. An attempt commits only if every member has said `Checked`. So then every old engine is guarded, and the new data
 //!    has every acknowledged write.
-//! 3. A member with such a fence starts an engine only after it has read the verdict. Stock etcd exits at the fence.
-//! 4. A member without such a fence may restart its old engine at any time. The attempt then lacks its `Checked`.
+//! 3. A member with such a guard file starts an engine only after it has read the verdict. Stock etcd exits at the
+//!    guard file.
+//! 4. A member without such a guard file may restart its old engine at any time. The attempt then lacks its `Checked`.
 
 pub mod files;
 mod job;
@@ -36,7 +37,7 @@ use super::stock::{Pages, Stock};
 use files::Files;
 use steps::UNDER_WAY;
 
-/// Call this before any engine starts. If the fence names an attempt, waits for its verdict, and carries it out.
+/// Call this before any engine starts. If the guard file names an attempt, waits for its verdict, and carries it out.
 pub async fn resume(member: &Arc<Member>) -> anyhow::Result<()> {
     let files = Files::of(&member.settings);
     files.complete_takeover()?;
@@ -60,7 +61,7 @@ pub async fn resume(member: &Arc<Member>) -> anyhow::Result<()> {
 
 /// Lets stock etcd serve until the member must stop, or an attempt to switch has stopped it.
 pub async fn serve_etcd(member: &Arc<Member>, mut stock: Stock) -> anyhow::Result<()> {
-    // Another member may be fenced, and need a majority of the nodes for its verdict.
+    // Another member may be guarded, and need a majority of the nodes for its verdict.
     if let Some(plan) = Files::of(&member.settings).spare()? {
         member.node.start(&plan)?;
     }

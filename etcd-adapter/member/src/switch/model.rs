@@ -13,12 +13,12 @@ const STEPS: usize = 600;
 /// A defect that the model must find.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Defect {
-    ChecksBeforeFencing,
-    LiftsTheFenceAtAStart,
+    ChecksBeforeGuarding,
+    UnguardsAtAStart,
     GoesOnAfterACrash,
 }
 
-/// A member's directory, by its fence.
+/// A member's directory, by its guard file.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Disk {
     Of(Engine),
@@ -32,7 +32,7 @@ struct Member {
     era: usize,
     serves: bool,
     part: Option<(u64, Done)>,
-    /// The member is between setting the fence and saying `Checked`.
+    /// The member is between setting the guard file and saying `Checked`.
     is_checking: bool,
     /// How many entries this member has read.
     read: usize,
@@ -100,19 +100,20 @@ impl World {
         self.in_flight.push(Entry::Step { attempt, node: node as u64, step });
     }
 
-    /// The member is killed. It comes back as this program, or as stock etcd, which serves unless it meets a fence.
+    /// The member is killed. It comes back as this program, or as stock etcd, which serves unless it meets a guard
+    /// file.
     fn crash(&mut self, node: usize) {
         let (is_reverted, last) = (self.below(2) == 0, self.journal.len() - 1);
         let member = &mut self.members[node];
         let (disk, done) = (member.disk, member.part.map(|(_, done)| done));
         self.seen.insert(match disk {
             Disk::Of(engine) => format!("crash on {engine:?} after {done:?}"),
-            Disk::Undecided { to, .. } => format!("crash fenced for {to:?} after {done:?}"),
+            Disk::Undecided { to, .. } => format!("crash guarded for {to:?} after {done:?}"),
         });
         let goes_on = self.defect == Some(Defect::GoesOnAfterACrash);
         let (part, serves) = (member.part.filter(|_| goes_on), is_reverted && disk == Disk::Of(Engine::Etcd));
         *member = Member { part, serves, is_checking: false, read: last, ..*member };
-        if let (Disk::Undecided { to, .. }, Some(Defect::LiftsTheFenceAtAStart)) = (disk, self.defect) {
+        if let (Disk::Undecided { to, .. }, Some(Defect::UnguardsAtAStart)) = (disk, self.defect) {
             member.disk = Disk::Of(other(to));
         }
     }
@@ -132,7 +133,7 @@ impl World {
             self.members[node].part = None;
             return Ok(());
         };
-        let (fence, checked) =
+        let (guard_file, checked) =
             (Disk::Undecided { attempt: id, to: attempt.terms.to }, Step::Checked { hash: "".into() });
         let action = if is_checking { Some(Action::Check) } else { attempt.next(node as u64, done) };
         let written = self.writes.get(era).copied().unwrap_or(0);
@@ -152,16 +153,16 @@ impl World {
                     member.part = Some((id, Done::Checked));
                 }
                 member.is_checking = !is_checking;
-                if is_checking == (self.defect == Some(Defect::ChecksBeforeFencing)) {
-                    (member.disk, member.serves) = (fence, false);
+                if is_checking == (self.defect == Some(Defect::ChecksBeforeGuarding)) {
+                    (member.disk, member.serves) = (guard_file, false);
                 } else {
                     self.say(node, id, checked);
                 }
             }
             Some(Action::End(verdict)) => {
                 member.part = None;
-                if verdict == Verdict::Committed && disk != fence {
-                    return Err("an attempt has committed without a fence");
+                if verdict == Verdict::Committed && disk != guard_file {
+                    return Err("an attempt has committed without a guard file");
                 }
             }
         }
@@ -174,12 +175,12 @@ impl World {
         let engine = match member.disk {
             Disk::Of(engine) => engine,
             Disk::Undecided { attempt, to } => {
-                let attempt = rule.attempt(attempt).ok_or("the rule has forgotten a fenced member's attempt")?;
+                let attempt = rule.attempt(attempt).ok_or("the rule has forgotten a guarded member's attempt")?;
                 match attempt.verdict {
                     None => self.say(node, attempt.id, Step::Abort { why: String::new() }),
                     Some(Verdict::Aborted(_)) => {
                         member.disk = Disk::Of(other(to));
-                        self.seen.insert(format!("fence for {to:?} lifted"));
+                        self.seen.insert(format!("guard file for {to:?} removed"));
                     }
                     Some(Verdict::Committed) => {
                         if attempt.stopped[&attempt.importer().unwrap()] != self.writes[member.era] {
@@ -229,11 +230,11 @@ fn at_most_one_engine_ever_accepts_writes() {
     let seen = explore(None, RUNS).unwrap();
     let mut expected = vec!["crash on Etcd after Some(Imported)".to_owned()];
     for engine in ["Etcd", "Journal"] {
-        expected.extend([format!("committed to {engine}"), format!("fence for {engine} lifted")]);
-        let unfenced = ["None", "Some(Joined)", "Some(Stopped)"];
-        expected.extend(unfenced.map(|done| format!("crash on {engine} after {done}")));
-        let fenced = ["None", "Some(Stopped)", "Some(Checked)"];
-        expected.extend(fenced.map(|done| format!("crash fenced for {engine} after {done}")));
+        expected.extend([format!("committed to {engine}"), format!("guard file for {engine} removed")]);
+        let unguarded = ["None", "Some(Joined)", "Some(Stopped)"];
+        expected.extend(unguarded.map(|done| format!("crash on {engine} after {done}")));
+        let guarded = ["None", "Some(Stopped)", "Some(Checked)"];
+        expected.extend(guarded.map(|done| format!("crash guarded for {engine} after {done}")));
     }
     expected.retain(|situation| !seen.contains(situation));
     assert_eq!(expected, [""; 0], "these situations were never reached");
@@ -241,7 +242,7 @@ fn at_most_one_engine_ever_accepts_writes() {
 
 #[test]
 fn the_model_finds_each_planted_defect() {
-    for defect in [Defect::ChecksBeforeFencing, Defect::LiftsTheFenceAtAStart, Defect::GoesOnAfterACrash] {
+    for defect in [Defect::ChecksBeforeGuarding, Defect::UnguardsAtAStart, Defect::GoesOnAfterACrash] {
         assert!(explore(Some(defect), 10 * RUNS).is_err(), "{defect:?} was not found");
     }
 }

@@ -68,7 +68,7 @@ impl Reader {
 
     /// Appends an entry once. After an error, the entry may have been appended anyway.
     pub async fn say_once(&self, entry: &Entry) -> anyhow::Result<()> {
-        // Urgent, because a full disk must not keep a fenced member from aborting.
+        // Urgent, because a full disk must not keep a guarded member from aborting.
         let entry = journal_client::Entry::urgent(serde_json::to_vec(entry)?);
         self.journal.append(entry).await.map(drop).map_err(|error| anyhow!("cannot append to `switch`: {error}"))
     }

@@ -45,7 +45,7 @@ pub enum Step {
     Imported {
         journal: u64,
     },
-    /// The member holds the new engine's data, and its fence names the attempt.
+    /// The member holds the new engine's data, and its guard file names the attempt.
     Checked {
         hash: String,
     },
@@ -74,7 +74,7 @@ pub enum Done {
 pub enum Action {
     Stop,
     Import,
-    /// Prepare the new engine's data, set the fence, and then say `Checked`.
+    /// Prepare the new engine's data, set the guard file, and then say `Checked`.
     Check,
     End(Verdict),
 }
@@ -147,7 +147,7 @@ impl Attempt {
 pub struct Rule {
     /// The members that have said `Ready` since the last attempt.
     ready: BTreeMap<Node, Terms>,
-    /// The last attempt, and the earlier ones that paused the cluster. A fenced member may ask for those at any time.
+    /// The last attempt, and the earlier ones that paused the cluster. A guarded member may ask for those at any time.
     attempts: BTreeMap<u64, Attempt>,
 }
 

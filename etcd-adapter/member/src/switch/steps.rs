@@ -1,4 +1,4 @@
-//! One member's part in an attempt: join, stop, import, check, fence, and carry out the verdict.
+//! One member's part in an attempt: join, stop, import, check, set the guard file, and carry out the verdict.
 
 use std::convert::Infallible;
 use std::fs::File;
@@ -72,7 +72,7 @@ impl Part<'_> {
             self.files.set_tried(UNDER_WAY).context("cannot write switch-tried")?;
             Ok(last)
         };
-        let joined = self.guarded(join).await;
+        let joined = self.with_heartbeats(join).await;
         if let Err(error) = &joined {
             self.try_to_abort(error).await;
         }
@@ -97,7 +97,7 @@ impl Part<'_> {
         };
         let ended = tokio::select! {
             biased;
-            ended = self.guarded(steps) => ended,
+            ended = self.with_heartbeats(steps) => ended,
             () = sleep(member.settings.switch_pause_max.saturating_sub(began.elapsed())) => {
                 Err(anyhow!("the pause has reached ETCD_SWITCH_PAUSE_MAX"))
             }
@@ -107,8 +107,8 @@ impl Part<'_> {
             Ok(undecided) => return settle(member, &self.cluster, &undecided, &Verdict::Committed).await,
             Err(error) => error,
         };
-        // A member without a fence restarts its engine now, and tells the others afterwards. It never says `Checked`
-        // for this attempt, so the attempt cannot commit. A fenced member must first read the verdict.
+        // A member without a guard file restarts its engine now, and tells the others afterwards. It never says
+        // `Checked` for this attempt, so the attempt cannot commit. A guarded member must first read the verdict.
         give_up(&self.files, &format!("{error:#}"));
         if member.stop.is_cancelled() {
             self.try_to_abort(&error).await;
@@ -142,7 +142,7 @@ impl Part<'_> {
         Ok((database.index, Some(database)))
     }
 
-    /// Returns the content of the fence if the attempt has committed.
+    /// Returns the content of the guard file if the attempt has committed.
     async fn prepare(&self, etcd: Hash) -> anyhow::Result<Undecided> {
         let (lineage, attempt, node) = (self.reader.lineage, self.attempt, self.node);
         let plan = self.files.plan()?.context("this member has no node")?;
@@ -179,9 +179,9 @@ impl Part<'_> {
             }
         };
         let hash = self.job(job).await.context("the check has failed")?;
-        reached("fencing", attempt);
-        // The fence comes first. So when the attempt commits, no member can start the old engine any more.
-        self.files.fence(undecided).context("cannot set the fence")?;
+        reached("guarding", attempt);
+        // The guard file comes first. So when the attempt commits, no member can start the old engine any more.
+        self.files.guard(undecided).context("cannot set the guard file")?;
         self.say(Step::Checked { hash }).await;
         reached("checked", attempt);
         Ok(())
@@ -209,7 +209,7 @@ impl Part<'_> {
     }
 
     /// Runs steps with heartbeats. Cancels them when the attempt is aborted, or a member is silent.
-    async fn guarded<T>(&self, steps: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    async fn with_heartbeats<T>(&self, steps: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
         let aborted = self.reader.until(|seen| match seen.rule.attempt(self.attempt).map(|it| &it.verdict) {
             None => Some("another attempt has begun".to_owned()),
             Some(Some(Verdict::Aborted(why))) => Some(why.clone()),
@@ -263,7 +263,7 @@ pub fn check_spare(reader: &Reader) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Gets the verdict of the attempt that the fence names, and carries it out. Waits for as long as that takes.
+/// Gets the verdict of the attempt that the guard file names, and carries it out. Waits for as long as that takes.
 pub async fn decide(member: &Member, undecided: &Undecided) -> anyhow::Result<()> {
     let Undecided { lineage, attempt, node, ref terms, .. } = *undecided;
     let waits_for = |why: &str| member.set_switch_status(&format!("to {} waits for the verdict{why}", terms.to));

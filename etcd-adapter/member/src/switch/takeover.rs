@@ -1,7 +1,7 @@
 //! Takes over the directory of a single etcd member without stock etcd. No engine serves meanwhile.
 //!
 //! The journal is filled on a spare node, while etcd's files stay as they are. So a takeover that is interrupted begins
-//! anew, and stock etcd may serve in between. The fence commits it, and a later start completes what follows.
+//! anew, and stock etcd may serve in between. The guard file commits it, and a later start completes what follows.
 
 use std::fs::File;
 use std::io::BufReader;
@@ -33,7 +33,7 @@ pub async fn take_over(member: &Member) -> anyhow::Result<()> {
         Unreadable::AuthInLog => anyhow::anyhow!("only etcd can apply the last requests in its log: {advice}"),
         error => anyhow::anyhow!("cannot read etcd's files in {}: {error}", member.directory.root.display()),
     };
-    // The reader locks the database until the fence is set, so no etcd writes to it meanwhile.
+    // The reader locks the database until the guard file is set, so no etcd writes to it meanwhile.
     let mut reader = Reader::open(&files.database()).map_err(unreadable)?;
     let members = reader.members().map_err(unreadable)?;
     let count = members.len();

@@ -92,8 +92,8 @@ struct Healthy {
 }
 
 impl<'a> Validation<'a> {
-    /// Tells the others that this member has rolled back without a fence, or was restarted. Gives up if the operator
-    /// deletes `switch-tried`, because the nodes may never find a majority again.
+    /// Tells the others that this member has rolled back without a guard file, or was restarted. Gives up if the
+    /// operator deletes `switch-tried`, because the nodes may never find a majority again.
     async fn end_attempt(&self, pause: Duration) {
         while let Some(why) = self.files.why_tried() {
             if self.member.settings.engine != self.from {
@@ -322,7 +322,7 @@ async fn etcd_is_healthy(stock: &Handle, configured: &str) -> anyhow::Result<Hea
         let record = etcd_state::mvcc::Member { peer_urls: member.peer_urls.clone(), ..Default::default() };
         addresses.insert(member.id, record.address().context("a member has no peer URL")?.to_owned());
     }
-    // A member whose etcd is down may be fenced, and still need the old nodes for its verdict.
+    // A member whose etcd is down may be guarded, and still need the old nodes for its verdict.
     let metrics = stock.page("/metrics").await?;
     let metrics = String::from_utf8_lossy(metrics.body());
     let is_active = |peer: u64| {
