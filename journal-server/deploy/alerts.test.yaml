@@ -224,12 +224,12 @@ tests:
   - name: a node lost acknowledged entries, and another one needs a newer release
     interval: 30s
     input_series:
-      - {series: 'journal_trouble{job="journal",instance="n2:7401",trouble="node-fenced"}', values: _x9 1x30}
+      - {series: 'journal_trouble{job="journal",instance="n2:7401",trouble="node-quarantined"}', values: _x9 1x30}
       - {series: 'journal_trouble{job="journal",instance="n3:7401",trouble="upgrade-needed"}', values: _x9 1x20 0x10}
     alert_rule_test:
-      - {eval_time: 4m, alertname: JournalNodeFenced, exp_alerts: []}
-      - {eval_time: 5m, alertname: JournalNodeFenced, exp_alerts: [
-          {exp_labels: {job: journal, instance: "n2:7401", trouble: node-fenced, severity: warning},
+      - {eval_time: 4m, alertname: JournalNodeQuarantined, exp_alerts: []}
+      - {eval_time: 5m, alertname: JournalNodeQuarantined, exp_alerts: [
+          {exp_labels: {job: journal, instance: "n2:7401", trouble: node-quarantined, severity: warning},
            exp_annotations: {summary: "n2:7401: the node lost acknowledged entries, and must be replaced"}}]}
       - {eval_time: 6m, alertname: JournalUpgradeNeeded, exp_alerts: [
           {exp_labels: {job: journal, instance: "n3:7401", trouble: upgrade-needed, severity: warning},

@@ -54,8 +54,8 @@ groups:
           or (journal_segment_damaged_frames_found_total > 0 unless journal_segment_damaged_frames_found_total offset 1d)
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }}: the disk lost synced data"}
-      - alert: JournalNodeFenced
-        expr: journal_trouble{trouble="node-fenced"} > 0
+      - alert: JournalNodeQuarantined
+        expr: journal_trouble{trouble="node-quarantined"} > 0
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }}: the node lost acknowledged entries, and must be replaced"}
       - alert: JournalNodeReplaced

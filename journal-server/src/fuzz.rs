@@ -253,7 +253,7 @@ fn states() -> Vec<Vec<u8>> {
         Command::DeleteJournal { id: 3 },
         Command::SetQuota { id: 3, quota_bytes: 1 << 40 },
         Command::ChangeReconciled { change_id: 1, group_id: 2 },
-        Command::Fence { node: 4 },
+        Command::Quarantine { node: 4 },
         Command::RaiseLevel { level: 2, members: [1, 2].into() },
         Command::BeginCheckpoint(BeginCheckpoint {
             journal: 3,

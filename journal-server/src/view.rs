@@ -166,7 +166,7 @@ pub struct Peer {
     pub name: String,
     pub lag: u64,
     pub connected: bool,
-    pub fenced: bool,
+    pub quarantined: bool,
 }
 
 /// The status of the node at each address, or why the node did not answer.
@@ -387,7 +387,7 @@ fn journals(statuses: &[&NodeStatus], names: &BTreeMap<u64, String>) -> Vec<Jour
                     name: name_of(names, peer.node_id),
                     lag: peer.lag,
                     connected: peer.connected,
-                    fenced: peer.fenced,
+                    quarantined: peer.quarantined,
                 })
                 .collect();
             peers.sort_by(|a, b| a.name.cmp(&b.name));
@@ -469,9 +469,9 @@ fn problems(view: &View, statuses: &[&NodeStatus]) -> Vec<String> {
     problems.extend(view.journals.iter().filter_map(unfinished));
     problems.extend(view.nodes.iter().flat_map(problems_of));
     let peers = view.journals.iter().flat_map(|journal| journal.peers.iter().map(move |peer| (&journal.name, peer)));
-    let fenced = peers.filter(|(_, peer)| peer.fenced);
-    problems.extend(fenced.map(|(journal, peer)| {
-        format!("{}: {} must be replaced: {journal} lost entries there", Trouble::NODE_FENCED, peer.name)
+    let quarantined = peers.filter(|(_, peer)| peer.quarantined);
+    problems.extend(quarantined.map(|(journal, peer)| {
+        format!("{}: {} must be replaced: {journal} lost entries there", Trouble::NODE_QUARANTINED, peer.name)
     }));
     let clusters: BTreeSet<_> = statuses.iter().map(|status| &status.cluster_id).filter(|id| !id.is_empty()).collect();
     if clusters.len() > 1 {

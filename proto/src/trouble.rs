@@ -46,7 +46,7 @@ troubles! {
     DAMAGED = "damaged",
     FOLLOWER_BEHIND = "follower-behind",
     JOURNAL_STOPPED = "journal-stopped",
-    NODE_FENCED = "node-fenced",
+    NODE_QUARANTINED = "node-quarantined",
     NODE_REMOVED = "node-removed",
     NODE_REPLACED = "node-replaced",
     NO_CLUSTER = "no-cluster",

@@ -476,7 +476,7 @@ async fn lost_voter(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resu
     node.put_disk(backup);
     let knows_it_is_fenced = || {
         let groups = cluster.world.node(a).server().and_then(|server| server.groups());
-        groups.is_some_and(|groups| groups.shared().peers.fenced().contains(groups.shared().node()))
+        groups.is_some_and(|groups| groups.shared().peers.quarantined().contains(groups.shared().node()))
     };
     eventually("the node learns that it is fenced", knows_it_is_fenced).await?;
     // Node `a` lost the new entries and `b` never got them, so only the leader has them. Once the leader is down, `a`
@@ -506,7 +506,7 @@ async fn lost_leader(cluster: &mut TestCluster) -> anyhow::Result<()> {
         .server()
         .and_then(|server| server.groups())
         .context("the catalogue's leader does not run")?;
-    catalogue.system().command(&Command::Fence { node: lost.0 }).await?;
+    catalogue.system().command(&Command::Quarantine { node: lost.0 }).await?;
     // The fenced node must give up its leaderships, because a group cannot commit the replacement of that node while
     // the node leads it.
     let groups = [cluster.journals[0].id(), JournalId::SYSTEM];

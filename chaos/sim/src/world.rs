@@ -137,7 +137,7 @@ impl World {
                     })
                     .collect(),
                 changing: catalogue.change.is_some(),
-                fenced: catalogue.fenced.iter().map(|id| NodeId(*id)).collect(),
+                fenced: catalogue.quarantined.iter().map(|id| NodeId(*id)).collect(),
             });
             best = Some((applied, members));
         }

@@ -64,7 +64,7 @@ impl cluster_server::Cluster for ClusterService {
                     address: record.member.address.clone(),
                     role: if record.voter { "voter" } else { "learner" }.to_owned(),
                     reachable: own || self.node.reachable(NodeId(*node)),
-                    fenced: catalogue.fenced.contains(node),
+                    quarantined: catalogue.quarantined.contains(node),
                     zone: record.zone.clone(),
                 }
             })
@@ -254,12 +254,12 @@ impl ClusterService {
     }
 }
 
-/// Returns the old node that `node` is replacing, provided that the old node still answers and is not fenced.
+/// Returns the old node that `node` is replacing, provided that the old node still answers and is not quarantined.
 fn healthy_replaced_node(catalogue: &Catalogue, node: u64, answers: impl Fn(u64) -> bool) -> Option<u64> {
     let change = catalogue.change.as_ref()?;
     match change.what {
         MemberChange::Replace { new, .. } if new == node => {
-            change.leaving.iter().copied().find(|it| answers(*it) && !catalogue.fenced.contains(it))
+            change.leaving.iter().copied().find(|it| answers(*it) && !catalogue.quarantined.contains(it))
         }
         _ => None,
     }
@@ -295,7 +295,7 @@ fn group_status(group: &Arc<Group>) -> wire::GroupStatus {
                     matched: matched.unwrap_or(0),
                     lag: progress.tail.saturating_sub(matched.unwrap_or(0) + 1),
                     connected: matched.is_some(),
-                    fenced: acknowledged.is_fenced(*node),
+                    quarantined: acknowledged.is_quarantined(*node),
                 }
             })
             .collect(),
@@ -339,7 +339,7 @@ mod tests {
         assert_eq!(healthy_replaced_node(&catalogue, 10, |node| node <= 3), Some(2));
         assert_eq!(healthy_replaced_node(&catalogue, 3, |node| node <= 3), None, "node 3 replaces no node");
         assert_eq!(healthy_replaced_node(&catalogue, 10, |_| false), None, "the old node does not answer");
-        catalogue.fenced.insert(2);
-        assert_eq!(healthy_replaced_node(&catalogue, 10, |node| node <= 3), None, "the old node is fenced");
+        catalogue.quarantined.insert(2);
+        assert_eq!(healthy_replaced_node(&catalogue, 10, |node| node <= 3), None, "the old node is quarantined");
     }
 }

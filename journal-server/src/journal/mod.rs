@@ -378,7 +378,7 @@ impl Group {
             return Err(refusal::not_leader(status.leader.map(|(_, member)| member.address)));
         };
         let mut voters = status.configs.last().cloned().unwrap_or_default();
-        voters.retain(|id| *id != self.shared.node() && !self.replica.acknowledged().is_fenced(*id));
+        voters.retain(|id| *id != self.shared.node() && !self.replica.acknowledged().is_quarantined(*id));
         let last = self.replica.log().last().map_or(0, |last| last.position);
         let candidates = Candidates { voters, matched: status.matched.clone(), last };
         let target = candidates.successor(to, &may_lead)?;

@@ -16,7 +16,7 @@ const LAG_MAX: u64 = 4096;
 /// The voters and their replication progress, from which a leader chooses a successor.
 #[derive(Debug, Clone, Default)]
 pub struct Candidates {
-    /// The voters, without the leader and without fenced nodes.
+    /// The voters, without the leader and without quarantined nodes.
     pub voters: BTreeSet<u64>,
     /// The last position that each follower has acknowledged to this leader, in its term.
     pub matched: BTreeMap<u64, u64>,

@@ -6,7 +6,7 @@
 //! less. Before it trims, the leader waits until a majority of the voters, including itself, holds the checkpoint that
 //! replaces the trimmed entries. It also waits for every other voter that still sends health reports, so that any one
 //! of them can restore the journal if the others are lost. Once a majority holds the checkpoint, it does not wait for
-//! silent or fenced voters. While a voter's disk is short of space, the majority alone is enough (see
+//! silent or quarantined voters. While a voter's disk is short of space, the majority alone is enough (see
 //! `PeerDisks::lack_checkpoint`).
 
 use std::collections::{BTreeMap, BTreeSet};

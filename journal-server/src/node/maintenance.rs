@@ -45,12 +45,13 @@ pub async fn run(node: Arc<Node>, groups: Arc<Groups>, disk: Disk, starting: Che
                 let health = control_request::Kind::Health(node.health_report(&own_groups));
                 if let Ok(control_reply::Kind::Health(health)) = peer.control(health, EXCHANGE_INTERVAL * 2).await {
                     node.removal.on_report(&health);
-                    // If a peer reports that this node is fenced, believe it, provided that the peer has applied at
-                    // least as much of the catalogue as this node. Believe it even if other peers have applied more and
-                    // report no fencing, because this peer may be the only one to know that this node lost acknowledged
-                    // entries.
-                    if health.you_are_fenced && health.catalogue_applied >= own_groups.system().progress().applied {
-                        own_groups.shared().peers.fenced().on_report();
+                    // If a peer reports that this node is quarantined, believe it, provided that the peer has applied
+                    // at least as much of the catalogue as this node. Believe it even if other peers have applied more
+                    // and report no quarantine, because this peer may be the only one to know that this node lost
+                    // acknowledged entries.
+                    if health.you_are_quarantined && health.catalogue_applied >= own_groups.system().progress().applied
+                    {
+                        own_groups.shared().peers.quarantined().on_report();
                     }
                     node.on_report(NodeId(id), health);
                 }
@@ -59,8 +60,8 @@ pub async fn run(node: Arc<Node>, groups: Arc<Groups>, disk: Disk, starting: Che
         let votes = |id: &u64| status.configs.iter().any(|config| config.contains(id));
         let voters = status.nodes.iter().filter(|(id, _)| votes(id));
         node.peer_disks.lock().set_voters(voters.map(|(id, _)| *id).collect());
-        let fenced = |id: &u64| groups.shared().peers.fenced().contains(*id);
-        node.peer_disks.lock().set_fenced(status.nodes.keys().copied().filter(fenced).collect());
+        let quarantined = |id: &u64| groups.shared().peers.quarantined().contains(*id);
+        node.peer_disks.lock().set_quarantined(status.nodes.keys().copied().filter(quarantined).collect());
         node.transfer_when_short_of_space(&groups).await;
         // The disk monitor asks for a transfer of the leaderships when the disk is slow. At that moment there may be no
         // other node that is fit to lead, and the monitor repeats its request only rarely. So keep the request pending

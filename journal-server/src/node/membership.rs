@@ -51,7 +51,7 @@ pub async fn reconcile(groups: Arc<Groups>, mut lost: mpsc::Receiver<u64>) {
             biased;
             () = stop.cancelled() => return,
             node = lost.recv() => if let Some(node) = node {
-                report(&groups, Command::Fence { node }).await;
+                report(&groups, Command::Quarantine { node }).await;
             },
             () = next_change(&mut catalogue) => {}
             () = next_change(&mut system_leadership) => {}
@@ -83,7 +83,7 @@ async fn reconcile_once(groups: &Arc<Groups>) -> anyhow::Result<bool> {
     }
     let Some(tail) = tokio::time::timeout(ANSWER_TIMEOUT, catalogue_tail(groups)).await?? else { return Ok(true) };
     let has_applied = tokio::time::timeout(ANSWER_TIMEOUT, groups.applied(tail)).await.is_ok();
-    if !has_applied || groups.shared().peers.fenced().contains(groups.shared().node()) {
+    if !has_applied || groups.shared().peers.quarantined().contains(groups.shared().node()) {
         transfer_leaderships(groups, one).await;
         return Ok(false);
     }
@@ -135,15 +135,15 @@ async fn trim_old_versions(groups: &Groups) -> anyhow::Result<()> {
 }
 
 /// If this node has detected that another node lost acknowledged entries, reports that node to the catalogue. Every run
-/// of the reconciler does so until the catalogue lists that node as fenced. The report is repeated because the
+/// of the reconciler does so until the catalogue lists that node as quarantined. The report is repeated because the
 /// catalogue may have had no leader to record it.
 async fn report_lost_entries(groups: &Groups) {
     let found: BTreeSet<u64> =
         groups.all().iter().flat_map(|group| group.replica().acknowledged().detected_losses()).collect();
     let is_unreported =
-        |node: &u64| groups.with_catalogue(|it| it.members.contains_key(node) && !it.fenced.contains(node));
+        |node: &u64| groups.with_catalogue(|it| it.members.contains_key(node) && !it.quarantined.contains(node));
     for node in found.into_iter().filter(is_unreported) {
-        report(groups, Command::Fence { node }).await;
+        report(groups, Command::Quarantine { node }).await;
     }
 }
 
@@ -163,9 +163,9 @@ async fn catalogue_tail(groups: &Groups) -> anyhow::Result<Option<u64>> {
 
 /// Transfers all leaderships of this node. Called when this node cannot execute changes of members, which only a
 /// group's leader can do. There are two causes: this node's copy of the catalogue is no longer updated, or this node is
-/// fenced and must itself be replaced. The successor is chosen at random, because with a fixed choice, two nodes with
-/// the same problem could pass the leaderships to each other for ever. `led` is any group that this node leads, and its
-/// voters are the candidates.
+/// quarantined and must itself be replaced. The successor is chosen at random, because with a fixed choice, two nodes
+/// with the same problem could pass the leaderships to each other for ever. `led` is any group that this node leads,
+/// and its voters are the candidates.
 async fn transfer_leaderships(groups: &Groups, led: &Group) {
     let view = led.replica().view();
     let mut others = view.answering.clone();

@@ -171,10 +171,10 @@ impl Node {
         // Read `applied` before the catalogue, so that `you_left` reflects every entry below that position.
         let catalogue_applied = groups.system().progress().applied;
         let you_left = groups.with_catalogue(|catalogue| catalogue.removed.contains(&node.0));
-        // `node` also counts as fenced if this node, as a leader, has detected that `node` lost entries. The catalogue
-        // may not say so yet, because it may have no leader to record the loss.
-        let you_are_fenced = groups.all().iter().any(|it| it.replica().acknowledged().is_fenced(node.0));
-        NodeHealth { catalogue_applied, you_left, you_are_fenced, ..self.health_report(groups) }
+        // `node` also counts as quarantined if this node, as a leader, has detected that `node` lost entries. The
+        // catalogue may not say so yet, because it may have no leader to record the loss.
+        let you_are_quarantined = groups.all().iter().any(|it| it.replica().acknowledged().is_quarantined(node.0));
+        NodeHealth { catalogue_applied, you_left, you_are_quarantined, ..self.health_report(groups) }
     }
 
     /// Whether this node was removed from its cluster, as far as other nodes have reported.

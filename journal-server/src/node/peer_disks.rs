@@ -1,8 +1,8 @@
 //! Keeps what the other members report of their disks, checkpoints and feature levels, and decides from these reports
 //! whether this node may admit entries, trim, transfer leaderships, or exit when its disk hangs. It does no I/O.
 //!
-//! Decisions about disks and checkpoints ignore the reports of learners and of fenced nodes, because these nodes do not
-//! count towards a majority.
+//! Decisions about disks and checkpoints ignore the reports of learners and of quarantined nodes, because these nodes
+//! do not count towards a majority.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -32,7 +32,7 @@ pub struct PeerDisks {
     /// The other voters.
     voters: BTreeSet<u64>,
     /// Members that lost entries which they had acknowledged. They get no entries and have no vote.
-    fenced: BTreeSet<u64>,
+    quarantined: BTreeSet<u64>,
     reports: BTreeMap<u64, DiskReport>,
 }
 
@@ -41,8 +41,8 @@ impl PeerDisks {
         self.voters = voters;
     }
 
-    pub fn set_fenced(&mut self, fenced: BTreeSet<u64>) {
-        self.fenced = fenced;
+    pub fn set_quarantined(&mut self, quarantined: BTreeSet<u64>) {
+        self.quarantined = quarantined;
     }
 
     pub fn on_report(&mut self, node: u64, report: DiskReport) {
@@ -53,17 +53,17 @@ impl PeerDisks {
         self.reports.get(&node).filter(|report| report.at.elapsed() < SILENCE)
     }
 
-    /// The last report of a member that is not fenced. A fenced member counts as silent, however healthy its disk is,
-    /// because no entry can be committed with its help.
+    /// The last report of a member that is not quarantined. A quarantined member counts as silent, however healthy its
+    /// disk is, because no entry can be committed with its help.
     fn counted(&self, node: u64) -> Option<&DiskReport> {
-        self.recent_report(node).filter(|_| !self.fenced.contains(&node))
+        self.recent_report(node).filter(|_| !self.quarantined.contains(&node))
     }
 
     pub fn is_reachable(&self, node: u64) -> bool {
         self.recent_report(node).is_some()
     }
 
-    /// The space level of a member, if it has reported recently and is not fenced.
+    /// The space level of a member, if it has reported recently and is not quarantined.
     pub fn space_level(&self, node: u64) -> Option<SpaceLevel> {
         self.counted(node).map(|report| report.space_level)
     }
@@ -222,9 +222,9 @@ mod tests {
         }
     }
 
-    /// A fenced node answers, but gets no entries and has no vote.
+    /// A quarantined node answers, but gets no entries and has no vote.
     #[test]
-    fn a_fenced_node_counts_as_silent() {
+    fn a_quarantined_node_counts_as_silent() {
         const CHECKPOINT: u64 = 7;
         let (fit, low) = (Some((SpaceLevel::Ok, DiskHealth::Ok)), Some((SpaceLevel::Low, DiskHealth::Ok)));
         let mut healthy = others([fit, fit]);
@@ -240,8 +240,8 @@ mod tests {
             )
         };
         assert_eq!(decide(&healthy, &one_low), (true, true, false, true));
-        healthy.set_fenced([3].into());
-        one_low.set_fenced([3].into());
+        healthy.set_quarantined([3].into());
+        one_low.set_quarantined([3].into());
         assert_eq!(decide(&healthy, &one_low), (false, false, true, false));
         assert!(healthy.is_reachable(3));
     }

@@ -54,8 +54,8 @@ pub fn troubles(is_removed: bool, groups: &Groups) -> BTreeMap<Trouble, String> 
     if is_removed {
         return only(Trouble::NODE_REMOVED, &refusal::removed().message);
     }
-    if groups.shared().peers.fenced().contains(groups.shared().node()) {
-        return only(Trouble::NODE_FENCED, "this node lost what it had acknowledged, and must be replaced");
+    if groups.shared().peers.quarantined().contains(groups.shared().node()) {
+        return only(Trouble::NODE_QUARANTINED, "this node lost what it had acknowledged, and must be replaced");
     }
     let members = groups.system().status().nodes;
     if !members.is_empty() && !members.contains_key(&groups.shared().node()) {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::fenced::FencedNodes;
+use super::quarantine::QuarantinedNodes;
 use super::types::{self, Vote};
 
 /// What followers acknowledged to this node as a leader, and which followers have lost acknowledged entries. There is
@@ -13,8 +13,8 @@ use super::types::{self, Vote};
 #[derive(Debug, Default)]
 pub struct Acknowledged {
     inner: Mutex<BTreeMap<u64, Follower>>,
-    /// The nodes that are fenced in all groups, as far as this node knows.
-    everywhere: Arc<FencedNodes>,
+    /// The nodes that are quarantined in all groups, as far as this node knows.
+    everywhere: Arc<QuarantinedNodes>,
 }
 
 #[derive(Debug, Default, Clone)]
@@ -23,11 +23,11 @@ struct Follower {
     /// led in an earlier term, another leader may since have truncated the entries that were acknowledged then.
     term: u64,
     last: Option<journal_log::LogId>,
-    fenced: bool,
+    quarantined: bool,
 }
 
 impl Acknowledged {
-    pub(super) fn new(everywhere: Arc<FencedNodes>) -> Acknowledged {
+    pub(super) fn new(everywhere: Arc<QuarantinedNodes>) -> Acknowledged {
         Acknowledged { everywhere, ..Acknowledged::default() }
     }
 
@@ -41,14 +41,14 @@ impl Acknowledged {
     }
 
     /// Whether a follower whose log ends at `last` has lost what it acknowledged in `term`. If so, the follower is
-    /// recorded as fenced, and later calls return true whatever its log holds.
+    /// recorded as quarantined, and later calls return true whatever its log holds.
     pub(super) fn has_lost(&self, follower: u64, term: u64, last: Option<journal_log::LogId>) -> bool {
         let mut inner = self.inner.lock();
         let record = inner.entry(follower).or_default();
         if record.term == term && record.last > last {
-            record.fenced = true;
+            record.quarantined = true;
         }
-        record.fenced
+        record.quarantined
     }
 
     /// The last entry that the follower acknowledged in that term.
@@ -57,22 +57,22 @@ impl Acknowledged {
     }
 
     /// The followers that have lost acknowledged entries, as far as this node has detected. Forgets followers that have
-    /// left the cluster, so that they are not still fenced if they are added again.
+    /// left the cluster, so that they are not still quarantined if they are added again.
     pub fn detected_losses(&self) -> Vec<u64> {
         let mut inner = self.inner.lock();
         inner.retain(|node, _| !self.everywhere.has_left(*node));
-        inner.iter().filter(|(_, follower)| follower.fenced).map(|(node, _)| *node).collect()
+        inner.iter().filter(|(_, follower)| follower.quarantined).map(|(node, _)| *node).collect()
     }
 
-    pub fn is_fenced(&self, node: u64) -> bool {
-        self.inner.lock().get(&node).is_some_and(|follower| follower.fenced) || self.everywhere.contains(node)
+    pub fn is_quarantined(&self, node: u64) -> bool {
+        self.inner.lock().get(&node).is_some_and(|follower| follower.quarantined) || self.everywhere.contains(node)
     }
 
-    /// Refuses a vote if the candidate or `voter` is fenced: see [`super::fenced`].
+    /// Refuses a vote if the candidate or `voter` is quarantined: see [`super::quarantine`].
     pub(super) fn check_election(&self, vote: &Vote, voter: u64) -> Result<(), String> {
         let candidate = types::segment_vote(vote).node;
-        match [candidate, voter].into_iter().find(|node| self.is_fenced(*node)) {
-            Some(node) => Err(format!("{} is fenced, and takes part in no election", proto::NodeId(node))),
+        match [candidate, voter].into_iter().find(|node| self.is_quarantined(*node)) {
+            Some(node) => Err(format!("{} is quarantined, and takes part in no election", proto::NodeId(node))),
             None => Ok(()),
         }
     }
@@ -87,28 +87,28 @@ mod tests {
     use crate::state::{Catalogue, GroupState};
 
     #[test]
-    fn a_follower_that_lost_acknowledged_entries_is_fenced() {
+    fn a_follower_that_lost_acknowledged_entries_is_quarantined() {
         let acknowledged = Acknowledged::default();
         let at = |position| Some(LogId::new(4, position));
         assert!(!acknowledged.has_lost(2, 4, None), "it has acknowledged nothing");
         acknowledged.matched(2, 4, LogId::new(4, 10));
         assert!(!acknowledged.has_lost(2, 4, at(10)) && !acknowledged.has_lost(2, 4, at(12)));
-        assert!(!acknowledged.is_fenced(2));
+        assert!(!acknowledged.is_quarantined(2));
         assert!(acknowledged.has_lost(2, 4, at(9)));
-        // The follower stays fenced when its log has grown again, because it may have voted for a candidate whose log
-        // lacks the lost entries.
-        assert!(acknowledged.has_lost(2, 4, at(12)) && acknowledged.is_fenced(2));
-        assert!(!acknowledged.is_fenced(3));
+        // The follower stays quarantined when its log has grown again, because it may have voted for a candidate whose
+        // log lacks the lost entries.
+        assert!(acknowledged.has_lost(2, 4, at(12)) && acknowledged.is_quarantined(2));
+        assert!(!acknowledged.is_quarantined(3));
     }
 
     #[test]
-    fn a_fenced_node_that_left_can_be_added_again() {
+    fn a_quarantined_node_that_left_can_be_added_again() {
         let catalogue = |removed: &[u64]| {
             let removed = removed.iter().copied().collect();
             Arc::new(GroupState::Catalogue(Catalogue { removed, ..Catalogue::default() }))
         };
         let (publish, copy) = watch::channel(catalogue(&[]));
-        let everywhere = Arc::new(FencedNodes::new(1));
+        let everywhere = Arc::new(QuarantinedNodes::new(1));
         everywhere.follow(copy);
         let acknowledged = Acknowledged::new(everywhere);
         acknowledged.matched(2, 4, LogId::new(4, 10));
@@ -118,8 +118,8 @@ mod tests {
         assert!(acknowledged.detected_losses().is_empty());
         publish.send_replace(catalogue(&[]));
         assert!(
-            !acknowledged.is_fenced(2) && acknowledged.detected_losses().is_empty(),
-            "a re-added node must not be fenced"
+            !acknowledged.is_quarantined(2) && acknowledged.detected_losses().is_empty(),
+            "a re-added node must not be quarantined"
         );
     }
 

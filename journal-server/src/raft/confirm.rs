@@ -39,9 +39,9 @@ impl LeaderClaim<'_> {
         let voters: BTreeSet<u64> = status.configs.iter().flatten().copied().filter(|id| *id != self.node).collect();
         let mut answers: FuturesUnordered<_> = voters
             .into_iter()
-            // Do not ask a fenced voter. It has lost entries, so it may also have lost the record of its vote for a
-            // later leader.
-            .filter(|id| !self.acknowledged.is_fenced(*id))
+            // Do not ask a quarantined voter. It has lost entries, so it may also have lost the record of its vote for
+            // a later leader.
+            .filter(|id| !self.acknowledged.is_quarantined(*id))
             .filter_map(|id| Some((id, status.nodes.get(&id)?.address.as_str())))
             .map(async |(id, address)| {
                 // Below, an answer counts only if the voter's log still holds what the voter has acknowledged. Read the
@@ -167,7 +167,7 @@ mod tests {
         scene.promised(2, TERM);
         scene.acknowledged.matched(2, TERM, journal_log::LogId::new(TERM, 10));
         assert_eq!(scene.confirm().await, Err(refusal::Reason::NoQuorum), "node 2 reports an empty log");
-        assert!(!scene.acknowledged.is_fenced(2), "only replication fences a node");
+        assert!(!scene.acknowledged.is_quarantined(2), "only replication quarantines a node");
         scene.others[0]
             .promise(peer::ConfirmReply { term: TERM, last: Some(peer::LogId { term: TERM, position: 10 }) });
         assert_eq!(scene.confirm().await, Ok(()));

@@ -18,7 +18,7 @@ impl Replica {
     pub fn tail_for(&self, follower: u64) -> Result<peer::LeaderTailReply, String> {
         let (status, progress) = (self.status(), self.progress.get());
         let both = BTreeSet::from([self.node, follower]);
-        if !is_majority(&status.configs, &both) || both.iter().any(|node| self.acknowledged.is_fenced(*node)) {
+        if !is_majority(&status.configs, &both) || both.iter().any(|node| self.acknowledged.is_quarantined(*node)) {
             return Err("the leader and this follower are no majority".to_owned());
         }
         let term = status.term;
@@ -46,7 +46,7 @@ impl Replica {
         // A node that has lost entries may also have lost its vote for a later leader.
         let own = self.confirm();
         let id = |id: peer::LogId| LogId::new(id.term, id.position);
-        let has_lost = reply.acknowledged.map(id) > own.last.map(id) || self.acknowledged.is_fenced(self.node);
+        let has_lost = reply.acknowledged.map(id) > own.last.map(id) || self.acknowledged.is_quarantined(self.node);
         if own.term != reply.term || has_lost {
             return None;
         }

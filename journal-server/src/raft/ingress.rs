@@ -480,7 +480,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_fenced_node_neither_votes_nor_gets_votes() {
+    async fn a_quarantined_node_neither_votes_nor_gets_votes() {
         let (replica, _) = follower(&FaultDisk::new(7)).await;
         let ask = async |term, candidate| {
             let vote = peer::Vote { term, node_id: candidate, committed: false };
@@ -492,8 +492,8 @@ mod tests {
         assert!(replica.acknowledged.has_lost(2, 1, None));
         assert_eq!(ask(2, 2).await, (false, false));
         assert_eq!(ask(2, 3).await, (true, true));
-        replica.peers.fenced().on_report();
-        assert_eq!(ask(3, 3).await, (false, false), "a node that is reported as fenced must not vote");
+        replica.peers.quarantined().on_report();
+        assert_eq!(ask(3, 3).await, (false, false), "a node that is reported as quarantined must not vote");
         replica.shutdown().await;
         replica.log().close();
     }

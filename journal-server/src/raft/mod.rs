@@ -9,7 +9,6 @@ mod confirm;
 #[cfg(test)]
 pub(crate) mod fake_peer;
 mod feed;
-pub(crate) mod fenced;
 mod flaw;
 mod follower_tail;
 #[doc(hidden)]
@@ -22,6 +21,7 @@ mod notices;
 pub mod outcomes;
 mod peers;
 pub mod progress;
+pub(crate) mod quarantine;
 pub mod reading;
 mod responder;
 mod runtime;
@@ -29,7 +29,7 @@ mod state_machine;
 mod traps;
 mod types;
 
-pub use crate::raft::fenced::FencedNodes;
+pub use crate::raft::quarantine::QuarantinedNodes;
 pub use acknowledged::Acknowledged;
 #[doc(hidden)]
 pub use flaw::Flaw;
@@ -172,9 +172,9 @@ impl Replica {
         let (state, frozen) = (machine.watch(), machine.watch_frozen());
         let is_catalogue = matches!(**state.borrow(), GroupState::Catalogue(_));
         if is_catalogue {
-            peers.fenced().follow(state.clone());
+            peers.quarantined().follow(state.clone());
         }
-        let acknowledged = Arc::new(Acknowledged::new(peers.fenced().clone()));
+        let acknowledged = Arc::new(Acknowledged::new(peers.quarantined().clone()));
         let connections = Arc::new(MemberConnections::default());
         let notices = Arc::new(Notices::default());
         let network = Network {

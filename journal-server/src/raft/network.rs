@@ -1,9 +1,9 @@
 //! The outgoing side of openraft's network. Replication is pipelined on a peer's bulk connection, with a window for
 //! flow control. Snapshots use that connection, too. All other calls use the peer's control streams.
 //!
-//! Fencing: if a follower's log holds less than the follower acknowledged to this leader, the follower has lost
+//! Quarantine: if a follower's log holds less than the follower acknowledged to this leader, the follower has lost
 //! entries. Those entries may have been committed because of its acknowledgement. This leader then logs an error,
-//! fences the follower, and never sends to it again, because further replication would hide the loss.
+//! quarantines the follower, and never sends to it again, because further replication would hide the loss.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -67,7 +67,7 @@ pub struct Network {
     pub acknowledged: Arc<Acknowledged>,
     pub(super) notices: Arc<Notices>,
     /// The links send into this channel the id of every follower that has lost entries, so that the catalogue can
-    /// record it as fenced. A report is dropped if the channel is full. That is harmless, because the membership
+    /// record it as quarantined. A report is dropped if the channel is full. That is harmless, because the membership
     /// reconciler also reports [`Acknowledged::detected_losses`], again and again until the catalogue lists those
     /// nodes.
     pub lost: mpsc::Sender<u64>,
@@ -204,7 +204,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
             chain: snapshot.snapshot.chain,
         };
         let failed = |why: String| StreamingError::Unreachable(Unreachable::from_string(why));
-        self.refuse_fenced().map_err(|error| failed(error.to_string()))?;
+        self.refuse_quarantined().map_err(|error| failed(error.to_string()))?;
         let peer = self.peer();
         let mut client = peer.bulk();
         let call = tokio::time::timeout(SNAPSHOT_TIMEOUT, client.snapshot(peer.stamped(request)));
@@ -258,7 +258,7 @@ impl Link {
         rpc: AppendEntriesRequest<TypeConfig>,
         ttl: Duration,
     ) -> Rpc<StreamAppendResult<TypeConfig>> {
-        self.refuse_fenced()?;
+        self.refuse_quarantined()?;
         let request = control_request::Kind::Heartbeat(request_out(self.group, rpc));
         match self.peer().control(request, ttl).await.map_err(unreachable)? {
             control_reply::Kind::Heartbeat(reply) => self.reply_in(reply),
@@ -278,7 +278,7 @@ impl Link {
         // Take a request before anything can fail. After a failure, openraft backs off by delaying the next request of
         // `input`. So if this call failed without waiting for a request, openraft would retry it without a pause.
         let Some(first) = input.next().await else { return Ok(stream::empty().boxed()) };
-        self.refuse_fenced()?;
+        self.refuse_quarantined()?;
         let window = Arc::new(Window { free: Semaphore::new(0), in_flight: AtomicUsize::new(0) });
         let (term, prev) = (types::segment_vote(&first.vote).term, first.prev_log_id.as_ref().map(types::segment_id));
         let announcer = Announcer::new(self.notices.clone(), self.target, term, prev);
@@ -355,12 +355,12 @@ impl Link {
             return Err(unreachable(format!("the follower is at the later term {its_term}")));
         }
         let last = opened.last.map(|id| journal_log::LogId { term: id.term, position: id.position });
-        if self.has_lost(self.own_term(), last) { self.refuse_fenced() } else { Ok(()) }
+        if self.has_lost(self.own_term(), last) { self.refuse_quarantined() } else { Ok(()) }
     }
 
-    fn refuse_fenced(&self) -> Rpc<()> {
-        if self.acknowledged.is_fenced(self.target) {
-            Err(unreachable("fenced: it lost what it had acknowledged, and must be replaced"))
+    fn refuse_quarantined(&self) -> Rpc<()> {
+        if self.acknowledged.is_quarantined(self.target) {
+            Err(unreachable("quarantined: it lost what it had acknowledged, and must be replaced"))
         } else {
             Ok(())
         }
@@ -372,18 +372,18 @@ impl Link {
     }
 
     fn has_lost(&self, term: u64, last: Option<journal_log::LogId>) -> bool {
-        let (node, before) = (self.target, self.acknowledged.is_fenced(self.target));
+        let (node, before) = (self.target, self.acknowledged.is_quarantined(self.target));
         let lost = self.acknowledged.has_lost(node, term, last);
         if lost && !before {
             let acknowledged = self.acknowledged.last_of(node, term);
             tracing::error!(
-                trouble = %Trouble::NODE_FENCED,
+                trouble = %Trouble::NODE_QUARANTINED,
                 journal = self.log.name(),
                 node = %proto::NodeId(node),
                 term,
                 acknowledged = acknowledged.map(tracing::field::display),
                 shown = last.map(tracing::field::display),
-                "a follower holds fewer entries than it acknowledged: it is fenced and must be replaced"
+                "a follower holds fewer entries than it acknowledged: it is quarantined and must be replaced"
             );
             let _ = self.lost.try_send(node);
         }
@@ -410,7 +410,7 @@ impl Link {
                 // `at`. If the follower had acknowledged that entry, it has lost entries. This holds for replies to
                 // heartbeats, too.
                 if self.has_lost(term, Some(seen)) {
-                    self.refuse_fenced()?;
+                    self.refuse_quarantined()?;
                 }
                 Err(StreamAppendError::Conflict(types::log_id(at)))
             }
@@ -581,7 +581,7 @@ mod tests {
             follower.opening_permits.add_permits(1);
             let opened = link.replicate(stream::iter((1..).map(request))).await.map(drop);
             assert!(opened.is_err(), "in term {term}");
-            assert_eq!(acknowledged.is_fenced(2), lost, "in term {term}");
+            assert_eq!(acknowledged.is_quarantined(2), lost, "in term {term}");
         }
         assert_eq!(follower.append_requests(), 0);
     }

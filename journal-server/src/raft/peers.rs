@@ -15,7 +15,7 @@ use proto::peer::{ControlReply, ControlRequest, control_reply, control_request};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::fenced::FencedNodes;
+use super::quarantine::QuarantinedNodes;
 use crate::identity::ClusterId;
 use crate::identity::handshake::Handshake;
 
@@ -55,7 +55,7 @@ pub struct Peers {
     dial: Arc<dyn Dial>,
     sender_identity: SenderIdentity,
     peers: Mutex<BTreeMap<u64, Arc<Peer>>>,
-    fenced: Arc<FencedNodes>,
+    quarantined: Arc<QuarantinedNodes>,
 }
 
 pub struct Peer {
@@ -81,13 +81,13 @@ impl Peers {
             dial,
             sender_identity,
             peers: Mutex::new(BTreeMap::new()),
-            fenced: Arc::new(FencedNodes::new(sender_identity.node.0)),
+            quarantined: Arc::new(QuarantinedNodes::new(sender_identity.node.0)),
         }
     }
 
-    /// The fenced nodes, which take no part in elections. This node may be among them.
-    pub fn fenced(&self) -> &Arc<FencedNodes> {
-        &self.fenced
+    /// The quarantined nodes, which take no part in elections. This node may be among them.
+    pub fn quarantined(&self) -> &Arc<QuarantinedNodes> {
+        &self.quarantined
     }
 
     pub fn sender_identity(&self) -> SenderIdentity {

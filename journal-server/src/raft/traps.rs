@@ -74,12 +74,12 @@
 //!     node cannot answer in place of the old voter.
 //!   - Test: `a_wiped_voter_restarts_with_its_old_flags`, `a_wiped_node_is_a_new_node_and_must_be_added_again`.
 //! - openraft does not notice when a follower's log is shorter than what the follower acknowledged.
-//!   - When a stream opens, the leader compares the follower's log end with those acknowledgements, and fences a
+//!   - When a stream opens, the leader compares the follower's log end with those acknowledgements, and quarantines a
 //!     follower that has lost entries (`raft/network.rs`).
 //!   - Test: `a_follower_restored_from_an_old_backup`.
 //! - A node that has lost acknowledged entries still votes, and can help to elect a leader that lacks those entries.
-//!   - A fenced node takes no part in elections (`raft/fenced.rs`).
-//!   - Test: `a_node_that_lost_acknowledged_entries_does_not_vote`, `a_fenced_node_neither_votes_nor_gets_votes`.
+//!   - A quarantined node takes no part in elections (`raft/quarantine.rs`).
+//!   - Test: `a_node_that_lost_acknowledged_entries_does_not_vote`, `a_quarantined_node_neither_votes_nor_gets_votes`.
 //! - A node that replays a log from its beginning adopts each past membership in turn, and if it is the only member in
 //!   one of them, it can elect itself.
 //!   - A group's first membership already holds all its initial members, which are named when the group is created; a

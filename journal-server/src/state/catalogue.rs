@@ -22,9 +22,9 @@ pub struct Catalogue {
     pub changed_at: u64,
     /// The latest steps of automatic replacement, the newest last.
     pub steps: Vec<ReplacementStep>,
-    /// Nodes that are fenced because they lost entries that they had acknowledged. They stay in this set until they are
-    /// removed from the cluster.
-    pub fenced: BTreeSet<u64>,
+    /// Nodes that are quarantined because they lost entries that they had acknowledged. They stay in this set until
+    /// they are removed from the cluster.
+    pub quarantined: BTreeSet<u64>,
     /// Former members that every group has removed. A removed node may never receive the entries that record its
     /// removal, so it asks other nodes whether it is listed here.
     pub removed: BTreeSet<u64>,
@@ -101,7 +101,7 @@ impl Default for Catalogue {
             change: None,
             changed_at: 0,
             steps: Vec::new(),
-            fenced: BTreeSet::new(),
+            quarantined: BTreeSet::new(),
             removed: BTreeSet::new(),
             start: 1,
             level: 1,
@@ -184,9 +184,9 @@ impl Catalogue {
                 self.reconciled(*change_id, *group_id);
                 Outcome::Done
             }
-            Command::Fence { node } => {
+            Command::Quarantine { node } => {
                 if self.members.contains_key(node) {
-                    self.fenced.insert(*node);
+                    self.quarantined.insert(*node);
                 }
                 Outcome::Done
             }
@@ -308,7 +308,7 @@ impl Catalogue {
                 self.removed.remove(node);
             }
             MemberChange::Promote { node } => match self.members.get_mut(node) {
-                Some(_) if self.fenced.contains(node) => {
+                Some(_) if self.quarantined.contains(node) => {
                     return invalid("that node lost what it had acknowledged; replace it");
                 }
                 Some(record) if record.voter => return invalid("that node votes already"),
@@ -340,7 +340,7 @@ impl Catalogue {
                 if old == new || learner.is_some_and(|it| it.voter) {
                     return invalid("the new node is the old one, or votes already");
                 }
-                if learner.is_some() && self.fenced.contains(new) {
+                if learner.is_some() && self.quarantined.contains(new) {
                     return invalid("the new node lost what it had acknowledged");
                 }
                 let (voter, zone) = (record.voter, learner.map(|it| it.zone.clone()).unwrap_or_default());
@@ -378,7 +378,7 @@ impl Catalogue {
             self.removed.append(&mut change.leaving);
             self.change = None;
             let members = &self.members;
-            self.fenced.retain(|node| members.contains_key(node));
+            self.quarantined.retain(|node| members.contains_key(node));
         }
     }
 }
@@ -570,14 +570,14 @@ mod tests {
     }
 
     #[test]
-    fn a_replaced_fenced_node_is_forgotten() {
+    fn a_replaced_quarantined_node_is_forgotten() {
         let mut catalogue = three();
-        catalogue.apply(5, &Command::Fence { node: 2 });
+        catalogue.apply(5, &Command::Quarantine { node: 2 });
         let replace = MemberChange::Replace { old: 2, new: 9, member: member("b2") };
         catalogue.apply(6, &Command::ChangeMembers(replace));
-        assert!(catalogue.fenced.contains(&2));
+        assert!(catalogue.quarantined.contains(&2));
         catalogue.apply(7, &Command::ChangeReconciled { change_id: 6, group_id: 0 });
-        assert!(catalogue.fenced.is_empty());
+        assert!(catalogue.quarantined.is_empty());
         assert_eq!(catalogue.founders().into_keys().collect::<Vec<_>>(), [1, 3, 9]);
     }
 

@@ -4,7 +4,7 @@
 //! A checkpoint is a journal of its own, a child of the journal that it belongs to. So replication, repair and changes
 //! of members treat a checkpoint like any other journal, and deleting a checkpoint frees its disk space at once. The
 //! catalogue alone decides which checkpoints exist. Beginning one is a compare-and-set: a writer must name the
-//! unfinished checkpoint that it replaces. The replaced checkpoint is deleted, so its writer cannot continue (fencing).
+//! unfinished checkpoint that it replaces. The replaced checkpoint is deleted, so its writer cannot continue.
 //! No client can trim or delete a checkpoint.
 //!
 //! The two newest registered checkpoints are kept, and the journal is trimmed only up to the older one. This lets a

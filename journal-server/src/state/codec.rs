@@ -61,7 +61,7 @@ pub fn encode_command(command: &Command) -> Bytes {
         Command::ChangeReconciled { change_id, group_id } => {
             Wire::Reconciled(wire::ChangeReconciled { change_id: *change_id, group_id: *group_id })
         }
-        Command::Fence { node } => Wire::Fence(wire::Fence { node_id: *node }),
+        Command::Quarantine { node } => Wire::Quarantine(wire::Quarantine { node_id: *node }),
         Command::RaiseLevel { level, members } => {
             Wire::RaiseLevel(wire::RaiseLevel { level: *level, members: members.iter().copied().collect() })
         }
@@ -114,7 +114,7 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, BadState> {
         Wire::Reconciled(reconciled) => {
             Command::ChangeReconciled { change_id: reconciled.change_id, group_id: reconciled.group_id }
         }
-        Wire::Fence(fenced) => Command::Fence { node: fenced.node_id },
+        Wire::Quarantine(quarantined) => Command::Quarantine { node: quarantined.node_id },
         Wire::RaiseLevel(raise) => {
             Command::RaiseLevel { level: raise.level, members: raise.members.into_iter().collect() }
         }
@@ -345,7 +345,7 @@ fn catalogue_out(catalogue: &Catalogue) -> wire::CatalogueState {
         journals: catalogue.journals.iter().map(|(id, record)| record_out(*id, record)).collect(),
         members: catalogue.members.iter().map(member).collect(),
         change: catalogue.change.as_ref().map(change),
-        fenced: catalogue.fenced.iter().copied().collect(),
+        quarantined: catalogue.quarantined.iter().copied().collect(),
         removed: catalogue.removed.iter().copied().collect(),
         start: catalogue.start,
         level: catalogue.level,
@@ -371,7 +371,7 @@ fn catalogue_in(wire: wire::CatalogueState) -> Result<Catalogue, BadState> {
     }
     catalogue.changed_at = wire.changed_at;
     catalogue.steps = wire.steps.into_iter().map(step_in).collect();
-    catalogue.fenced = wire.fenced.into_iter().collect();
+    catalogue.quarantined = wire.quarantined.into_iter().collect();
     catalogue.removed = wire.removed.into_iter().collect();
     catalogue.superseded = superseded_in(wire.superseded);
     Ok(catalogue)
@@ -482,7 +482,7 @@ mod tests {
             (any::<u64>(), "[a-z]{0,9}").prop_map(|(node, zone)| Command::SetZone { node, zone }),
             (any::<u64>(), any::<u64>())
                 .prop_map(|(change_id, group_id)| Command::ChangeReconciled { change_id, group_id }),
-            any::<u64>().prop_map(|node| Command::Fence { node }),
+            any::<u64>().prop_map(|node| Command::Quarantine { node }),
             (any::<u32>(), prop::collection::btree_set(any::<u64>(), 0..5))
                 .prop_map(|(level, members)| Command::RaiseLevel { level, members }),
             begin_checkpoint().prop_map(Command::BeginCheckpoint),

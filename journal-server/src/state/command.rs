@@ -60,8 +60,8 @@ pub enum Command {
         change_id: u64,
         group_id: u64,
     },
-    /// Fences a node, because its log held less than it had acknowledged.
-    Fence {
+    /// Quarantines a node, because its log held less than it had acknowledged.
+    Quarantine {
         node: u64,
     },
     /// Raises the feature level, because all current members (`members`) support it. After this entry, commands that

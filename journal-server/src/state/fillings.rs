@@ -1,7 +1,7 @@
 //! Fillings in the catalogue: journals that get their name only once they are complete (ADR 28).
 //!
 //! Beginning and publishing a filling are compare-and-set on the *holder*, the journal that has the name. A name has at
-//! most one filling: a new one deletes the earlier, so that its writer cannot continue (fencing). A record keeps its
+//! most one filling: a new one deletes the earlier, so that its writer cannot continue. A record keeps its
 //! `name` through all stages, so the access rules of that name apply throughout.
 
 use std::borrow::Cow;

@@ -47,7 +47,7 @@ impl Catalogue {
         let votes = |node: &u64| self.members.get(node).map(|record| record.voter);
         match change {
             MemberChange::Exchange { old, new }
-                if votes(old) == Some(true) && votes(new) == Some(false) && !self.fenced.contains(new) =>
+                if votes(old) == Some(true) && votes(new) == Some(false) && !self.quarantined.contains(new) =>
             {
                 self.members.entry(*old).and_modify(|record| record.voter = false);
                 self.members.entry(*new).and_modify(|record| record.voter = true);
@@ -119,7 +119,7 @@ mod tests {
     #[test]
     fn no_step_changes_the_number_of_voters() {
         let mut catalogue = cluster();
-        catalogue.fenced.insert(5);
+        catalogue.quarantined.insert(5);
         let refused = [
             Promote { node: 4 },
             Remove { node: 1 },
@@ -160,7 +160,7 @@ mod tests {
     #[test]
     fn an_operator_can_replace_a_voter_by_a_learner() {
         let mut catalogue = cluster();
-        catalogue.fenced.insert(5);
+        catalogue.quarantined.insert(5);
         let replace = |old, new| Replace { old, new, member: member(new) };
         for (old, new) in [(1, 2), (4, 1), (4, 4), (1, 5)] {
             assert!(!by_hand(&mut catalogue, replace(old, new)), "{old} by {new}");

@@ -28,7 +28,7 @@
 //! - The process was killed, but the machine kept running: data in the page cache, perhaps unsynced. Then: synced
 //!   first, then read.
 //! - Bad last frame, nothing after it: torn. Then: cut, and the leader sends its entries again; if that leader had
-//!   received this node's acknowledgement of them, it fences the node instead.
+//!   received this node's acknowledgement of them, it quarantines the node instead.
 //! - Bad last frame, followed by a Mark frame (which an idle log writes as proof of its last sync): damaged. Then:
 //!   hole.
 //! - Bad last frame, a clean stop after it: damaged. Then: hole.
@@ -41,7 +41,7 @@
 //!   otherwise a hole.
 //! - A hint names an entry that is not in the log: the entry was lost in a crash. Then: the hint is dropped, not moved
 //!   to another entry.
-//! - The log ends before what was acknowledged: lost data. Then: the leader fences the node.
+//! - The log ends before what was acknowledged: lost data. Then: the leader quarantines the node.
 //! - A frame was written twice, and one copy is bad: harmless. Then: the other copy is read.
 //! - Both copies of a vote are bad, a frame follows: recoverable, because that frame's header repeats the vote. Then:
 //!   skipped.

@@ -82,7 +82,7 @@ impl Checks {
             let history = self.members.entry(*node).or_default();
             history.name.clone_from(&record.member.name);
             let ready = self.reports.get(node).is_some_and(|report| report.ready);
-            history.ready.push_back(ready && !catalogue.fenced.contains(node));
+            history.ready.push_back(ready && !catalogue.quarantined.contains(node));
             if history.ready.len() > length {
                 history.ready.pop_front();
             }

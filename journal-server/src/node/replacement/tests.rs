@@ -250,7 +250,7 @@ fn no_zone_gains_a_majority() {
 }
 
 #[test]
-fn a_spare_needs_the_newest_checkpoint_and_no_fence() {
+fn a_spare_needs_the_newest_checkpoint_and_no_quarantine() {
     let mut world = World::new("-----", 3, DEFAULT);
     let registered = Some(Registered { position: 1, end: 2, bytes: 3, hash: [0; 16], time_ms: 0 });
     let checkpoint = |registered| {
@@ -261,7 +261,7 @@ fn a_spare_needs_the_newest_checkpoint_and_no_fence() {
     world.catalogue.journals = (5..).zip(journals).collect();
     world.machines.iter_mut().for_each(|machine| machine.checkpoints_held = vec![7]);
     world.machines[4].checkpoints_held = vec![6];
-    world.apply(&Command::Fence { node: 3 });
+    world.apply(&Command::Quarantine { node: 3 });
     world.machines[1].runs = false;
     world.run(300);
     assert_eq!(world.words(), [""; 0]);
