@@ -72,7 +72,7 @@ fn a_node_needs_a_record_that_no_other_node_has() {
 }
 
 #[test]
-fn a_removal_must_name_the_node_and_fences_it() {
+fn a_removal_must_name_the_node_and_bars_it() {
     let mut state = State::new(7);
     let id = hello(&mut state, "a", 1, 1, &[1, 2]).unwrap();
     assert_eq!(propose(&mut state, Command::MemberRemove { id, node: None }), Err(Refusal::MemberHasNode));

@@ -416,7 +416,7 @@ fn an_added_member_outlives_its_process() {
 }
 
 #[test]
-fn a_removed_member_is_fenced_until_it_is_added_anew() {
+fn a_removed_member_is_barred_until_it_is_added_anew() {
     let mut state = State::new(1);
     run(&mut state, &hello("one", 1, Position::NONE));
     let Ok(Answer::Hello { member }) = only(run(&mut state, &hello("two", 2, Position::NONE))) else { panic!() };

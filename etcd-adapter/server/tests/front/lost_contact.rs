@@ -174,7 +174,7 @@ async fn a_timed_out_write_never_happens_after_a_restart() {
 }
 
 #[tokio::test]
-async fn a_restart_fences_entries_of_the_previous_process() {
+async fn a_restart_voids_entries_of_the_previous_process() {
     let journal = MemoryJournal::new("silence");
     let faulty = FaultyJournal::wrap(&journal);
     let (adapter, channel) = start(&faulty, "same").await;

@@ -98,7 +98,7 @@ pub(super) fn of_member(id: u64, member: &Member) -> u128 {
 /// The hash of the leader and its term, the names of removed members, and the nonces of past `Hello`s.
 pub(super) fn of_past(registry: &Registry) -> u128 {
     let record = Record::new(Kind::Past, 0).uint(1, registry.leader.0).uint(5, registry.term);
-    let record = record.texts(2, &registry.fenced);
+    let record = record.texts(2, &registry.barred);
     registry.nonces.iter().fold(record, |record, (at, nonce)| record.uint(3, at.0).uint(4, *nonce)).hash()
 }
 
@@ -163,7 +163,7 @@ mod tests {
         let mut state = State::new(1);
         state.registry.leader = Position(4);
         state.registry.term = 8;
-        state.registry.fenced.insert("two".into());
+        state.registry.barred.insert("two".into());
         state.registry.nonces.insert(Position(4), 77);
         let user = User { password: Some(PasswordHash("hash".into())), roles: ["reader".into()].into() };
         let permission = Permission { access: Access::Write, key: "a".into(), range_end: "b".into() };

@@ -11,11 +11,11 @@
 //! A **member** is an item of MemberList. A member is created when an adapter sends a `Hello` under a new name, or when
 //! an operator adds one. As in etcd, a member remains after its process exits, until it is removed. If an operator has
 //! added a member that was never started, a `Hello` with the same peer URLs takes over that member and its id. The name
-//! of a removed member is fenced: a `Hello` with this name is refused until the member is added again.
+//! of a removed member is barred: a `Hello` with this name is refused until the member is added again.
 //!
 //! A member may have a **node**: the journal node that the program `etcd` runs beside the adapter. Such a member is
 //! found by its node, and its name is only a label. Its `Hello` never creates it: an operator adds it, or it is a
-//! founder ([`HelloNode::founders`]). When it is removed, its node is fenced for ever.
+//! founder ([`HelloNode::founders`]). When it is removed, its node is barred for ever.
 //!
 //! The **leader** is the producer that does the work which exactly one adapter must do. It leads until it ends or
 //! another producer is chosen. Each change of the leader begins a new **term**. A command that chooses a leader carries
@@ -70,8 +70,8 @@ const FOUNDERS_MAX: usize = 64;
 pub(super) struct Registry {
     pub members: BTreeMap<u64, Member>,
     pub producers: BTreeMap<Position, Producer>,
-    /// Removed members, each by its name or its node ([`fence_of`]).
-    pub fenced: BTreeSet<String>,
+    /// Removed members, each by its name or its node ([`bar_of`]).
+    pub barred: BTreeSet<String>,
     /// The nonces of past `Hello`s, by position.
     pub nonces: BTreeMap<Position, u64>,
     /// The producer that leads; [`Position::NONE`] if none does.
@@ -86,8 +86,8 @@ pub(super) struct Registry {
 pub(super) struct RegistryChange {
     pub members: Vec<(u64, Option<Member>)>,
     pub producers: Vec<(Position, Option<Producer>)>,
-    pub fence: Option<String>,
-    pub unfence: Option<String>,
+    pub bar: Option<String>,
+    pub unbar: Option<String>,
     pub nonce: Option<(Position, u64)>,
     /// The producer that leads from now on.
     pub leader: Option<Position>,
@@ -110,9 +110,9 @@ impl Registry {
                 None => self.producers.remove(&id),
             };
         }
-        self.fenced.extend(change.fence);
-        if let Some(name) = change.unfence {
-            self.fenced.remove(&name);
+        self.barred.extend(change.bar);
+        if let Some(name) = change.unbar {
+            self.barred.remove(&name);
         }
         if let Some((position, nonce)) = change.nonce {
             self.nonces.insert(position, nonce);
@@ -158,7 +158,7 @@ impl Registry {
         if let Some(member) = self.find(&hello.name, Some(node.id)) {
             return Ok((member.clone(), Vec::new()));
         }
-        if self.fenced.contains(&fence_of(node.id)) {
+        if self.barred.contains(&bar_of(node.id)) {
             return Err(Refusal::HelloRemoved);
         }
         let founded = self.with_founders(node, cluster);
@@ -184,7 +184,7 @@ impl Registry {
         let urls = sorted(&hello.peer_urls);
         match self.members.values().find(|m| m.name.is_empty() && !urls.is_empty() && sorted(&m.peer_urls) == urls) {
             Some(unstarted) => Ok(unstarted.clone()),
-            None if self.fenced.contains(&hello.name) => Err(Refusal::HelloRemoved),
+            None if self.barred.contains(&hello.name) => Err(Refusal::HelloRemoved),
             None => Ok(Member { id: self.free_id(&[ids::text(&hello.name), cluster]), ..Member::default() }),
         }
     }
@@ -193,7 +193,7 @@ impl Registry {
     fn with_founders(&self, node: &HelloNode, cluster: u64) -> Registry {
         let mut founded = Registry { members: self.members.clone(), ..Registry::default() };
         for (id, url) in node.founders.iter().take(FOUNDERS_MAX) {
-            if founded.find("", Some(*id)).is_some() || self.fenced.contains(&fence_of(*id)) {
+            if founded.find("", Some(*id)).is_some() || self.barred.contains(&bar_of(*id)) {
                 continue;
             }
             let peer_urls = vec![url.clone()];
@@ -250,7 +250,7 @@ impl Registry {
         let mut change = RegistryChange {
             members,
             producers: vec![(position, Some(producer))],
-            unfence: Some(hello.name.clone()).filter(|name| hello.node.is_none() && self.fenced.contains(name)),
+            unbar: Some(hello.name.clone()).filter(|name| hello.node.is_none() && self.barred.contains(name)),
             nonce: Some((position, hello.nonce)),
             ..RegistryChange::default()
         };
@@ -324,7 +324,7 @@ impl Registry {
         }
         let (answer, mut change) = self.with_list(None, vec![(id, None)]);
         change.producers = member.producer.map(|producer| (producer, None)).into_iter().collect();
-        change.fence = member.node.map(fence_of).or_else(|| Some(member.name.clone()).filter(|name| !name.is_empty()));
+        change.bar = member.node.map(bar_of).or_else(|| Some(member.name.clone()).filter(|name| !name.is_empty()));
         Ok((answer, change))
     }
 
@@ -404,8 +404,8 @@ fn address_of(url: &str) -> &str {
     url.split_once("://").map_or(url, |(_, address)| address)
 }
 
-/// The text under which a removed member's node is fenced.
-fn fence_of(node: NodeId) -> String {
+/// The text under which a removed member's node is barred.
+fn bar_of(node: NodeId) -> String {
     format!("node {node}")
 }
 

@@ -127,8 +127,8 @@ fn past_record(registry: &Registry) -> Vec<u8> {
     let mut out = Vec::new();
     put_uint(&mut out, registry.leader.0);
     put_uint(&mut out, registry.term);
-    put_uint(&mut out, registry.fenced.len() as u64);
-    for name in &registry.fenced {
+    put_uint(&mut out, registry.barred.len() as u64);
+    for name in &registry.barred {
         put_bytes(&mut out, name.as_bytes());
     }
     put_uint(&mut out, registry.nonces.len() as u64);
@@ -336,7 +336,7 @@ fn member(id: u64, mut reader: FieldReader) -> Result<Member, Malformed> {
 fn past(mut reader: FieldReader, registry: &mut Registry) -> Result<(), Malformed> {
     registry.leader = Position(reader.uint()?);
     registry.term = reader.uint()?;
-    registry.fenced = reader.texts()?.into_iter().collect();
+    registry.barred = reader.texts()?.into_iter().collect();
     for _ in 0..reader.count()? {
         registry.nonces.insert(Position(reader.uint()?), reader.uint()?);
     }
