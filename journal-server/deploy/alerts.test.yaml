@@ -212,8 +212,8 @@ tests:
   - name: a spare takes the vote of a failed node
     interval: 1m
     input_series:
-      - {series: 'journal_replacement_step_seconds{job="journal",instance="n1:7401"}', values: 0x9 600x70}
-      - {series: 'journal_replacement_step_seconds{job="journal",instance="n2:7401"}', values: 0x9 600x70}
+      - {series: 'journal_exchange_step_seconds{job="journal",instance="n1:7401"}', values: 0x9 600x70}
+      - {series: 'journal_exchange_step_seconds{job="journal",instance="n2:7401"}', values: 0x9 600x70}
     alert_rule_test:
       - {eval_time: 9m, alertname: JournalNodeReplaced, exp_alerts: []}
       - {eval_time: 11m, alertname: JournalNodeReplaced, exp_alerts: [

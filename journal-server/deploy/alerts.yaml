@@ -59,7 +59,7 @@ groups:
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }}: the node lost acknowledged entries, and must be replaced"}
       - alert: JournalNodeReplaced
-        expr: time() - max(journal_replacement_step_seconds > 0) < 3600
+        expr: time() - max(journal_exchange_step_seconds > 0) < 3600
         labels: {severity: warning}
         annotations: {summary: "a journal node is replaced automatically: see journal status"}
       - alert: JournalUpgradeNeeded

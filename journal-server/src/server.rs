@@ -393,7 +393,7 @@ impl Opening {
                 publish_groups.send_replace(Some(groups.clone()));
                 self.tasks.spawn(node::checkpoints::trim(self.node.clone(), groups.clone(), self.stop.clone()));
                 if !config.replace_after.is_zero() {
-                    self.tasks.spawn(node::replacement::run(self.node.clone(), groups.clone()));
+                    self.tasks.spawn(node::exchange::run(self.node.clone(), groups.clone()));
                 }
                 node::maintenance::run(self.node, groups, self.disk, check, self.stop).await;
             }

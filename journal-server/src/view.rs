@@ -11,7 +11,7 @@ use proto::journal::Stage;
 use proto::{JournalId, Lineage, NodeId, Trouble};
 use serde::Serialize;
 
-use crate::state::ReplacementStep;
+use crate::state::ExchangeStep;
 
 /// The cluster as `status` prints it and the live page draws it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
@@ -23,8 +23,8 @@ pub struct View {
     pub journals: Vec<Journal>,
     /// The membership change in progress.
     pub change: Option<String>,
-    /// The latest steps of automatic replacement, the newest last.
-    pub steps: Vec<ReplacementStep>,
+    /// The latest steps of automatic exchange, the newest last.
+    pub steps: Vec<ExchangeStep>,
     /// What needs an operator's attention, most urgent first.
     pub problems: Vec<String>,
 }
@@ -206,7 +206,7 @@ impl View {
         };
         let steps = member_reports.iter().map(|status| &status.steps).max_by_key(|it| it.last().map(|it| it.time_ms));
         let steps = steps.into_iter().flatten();
-        view.steps = steps.map(|step| ReplacementStep { time_ms: step.time_ms, text: step.text.clone() }).collect();
+        view.steps = steps.map(|step| ExchangeStep { time_ms: step.time_ms, text: step.text.clone() }).collect();
         view.journals = journals(&statuses, &names);
         view.nodes = nodes(&answers, &member_reports, &view.journals);
         view.problems = problems(&view, &statuses);

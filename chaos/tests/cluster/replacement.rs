@@ -110,7 +110,7 @@ async fn a_spare_takes_the_vote_of_a_killed_leader() {
     let logs = test.cluster.nodes().iter().map(|node| std::fs::read_to_string(node.log()).unwrap());
     assert!(logs.collect::<String>().contains(step));
     let metrics = test.cluster.node(3).page("/metrics").await.unwrap().body;
-    let time = metrics.lines().find_map(|line| line.strip_prefix("journal_replacement_step_seconds "));
+    let time = metrics.lines().find_map(|line| line.strip_prefix("journal_exchange_step_seconds "));
     assert!(time.unwrap().parse::<f64>().unwrap() > 0.0);
     test.end().await;
     test.assert_same_entries_on(3).await;

@@ -46,7 +46,7 @@
     - journal_leads
     - journal_peer_lag_positions
     - journal_reload_failures_total
-    - journal_replacement_step_seconds
+    - journal_exchange_step_seconds
     - journal_request_panics_total
     - journal_segment_damaged_frames_found_total
     - journal_segment_damaged_segments

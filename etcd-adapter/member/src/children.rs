@@ -90,7 +90,7 @@ impl AdapterPlan {
 }
 
 /// Makes the commands that start a child. They run the supervisor's own file, even if it was replaced on disk, because
-/// the replacement may be stock etcd.
+/// the next program may be stock etcd.
 pub fn commands(settings: &Settings, role: Role) -> io::Result<impl Fn() -> Command + Send + Sync + use<>> {
     let assignment = Assignment { given: settings.given.clone(), role, supervisor: std::process::id() };
     let assignment = serde_json::to_string(&assignment)?;

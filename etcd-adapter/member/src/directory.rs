@@ -121,7 +121,7 @@ impl Directory {
     }
 
     /// Creates the directory if needed, and locks it until the returned file is closed. The lock is on the directory
-    /// itself, so it leaves no file, and outlasts a replacement of `member/`.
+    /// itself, so it leaves no file, and still holds if `member/` is replaced.
     pub fn lock(&self) -> anyhow::Result<File> {
         let unusable = || format!("cannot use the data directory {}", self.root.display());
         let file = create_dir(&self.root).and_then(|()| File::open(&self.root)).with_context(unusable)?;

@@ -70,7 +70,7 @@ impl cluster_server::Cluster for ClusterService {
             })
             .collect();
         let steps = catalogue.steps.into_iter();
-        status.steps = steps.map(|step| wire::ReplacementStep { time_ms: step.time_ms, text: step.text }).collect();
+        status.steps = steps.map(|step| wire::ExchangeStep { time_ms: step.time_ms, text: step.text }).collect();
         if let Some(change) = catalogue.change.filter(|_| status.follows_changes()) {
             status.change = describe(&change);
             status.change_position = change.id;
@@ -188,7 +188,7 @@ impl ClusterService {
     }
 
     /// Refuses to remove `node` if it is in the middle of replacing an old node that is still healthy. The removal
-    /// would remove both nodes, but an operator who cancels a replacement means to remove only the new one.
+    /// would remove both nodes, but an operator who cancels an exchange means to remove only the new one.
     fn check_removes_no_other_node(&self, context: &ServiceContext, node: u64) -> Result<(), Refusal> {
         let old = context
             .groups
@@ -326,7 +326,7 @@ mod tests {
     use crate::state::GroupState;
 
     #[test]
-    fn a_replacement_is_removed_only_without_a_healthy_original() {
+    fn a_new_voter_is_removed_only_without_a_healthy_original() {
         let member = |name: &str| Member { name: name.to_owned(), address: format!("{name}:1") };
         let mut state = GroupState::Catalogue(Catalogue::default());
         state.apply(1, &Command::Found { members: (1..=3).map(|node| (node, member("n"))).collect() });

@@ -58,7 +58,7 @@ pub struct Config {
     pub scrub: Scrub,
     pub raft: Raft,
     /// How long a member may be unready before this node, as the catalogue's leader, replaces it. Zero turns automatic
-    /// replacement off.
+    /// exchange off.
     pub replace_after: Duration,
     /// How long a graceful shutdown may take. After that, the process exits without finishing it.
     pub drain: Duration,

@@ -40,7 +40,7 @@ struct OfCheckpoints {
 impl Gauges {
     pub fn update(&mut self, node: &Node, groups: &Groups) {
         let step_ms = groups.with_catalogue(|catalogue| catalogue.steps.last().map_or(0, |step| step.time_ms));
-        metrics::journal_replacement_step_seconds.series([]).set(step_ms as f64 / 1000.0);
+        metrics::journal_exchange_step_seconds.series([]).set(step_ms as f64 / 1000.0);
         let running = groups.all();
         for group in running.iter().filter(|group| matches!(group.intake(), Intake::Entries { .. })) {
             let of_group = self.groups.entry(group.id()).or_insert_with(|| {

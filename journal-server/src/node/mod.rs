@@ -4,6 +4,7 @@
 pub mod catalogue;
 mod changes;
 pub mod checkpoints;
+pub mod exchange;
 pub mod forming;
 pub(crate) mod gauges;
 mod history;
@@ -12,7 +13,6 @@ pub mod maintenance;
 pub mod membership;
 pub(crate) mod peer_disks;
 mod readiness;
-pub mod replacement;
 pub mod retirement;
 
 use std::collections::BTreeSet;
@@ -30,10 +30,10 @@ use crate::identity::{Identity, Member};
 use crate::journal::Admission;
 use crate::journal::repair::registry::Repairs;
 use crate::node::catalogue::Groups;
+use crate::node::exchange::checks::Checks;
 use crate::node::forming::Forming;
 use crate::node::history::History;
 use crate::node::peer_disks::{DiskReport, PeerDisks};
-use crate::node::replacement::checks::Checks;
 use crate::process::disk::{Disk, DiskHealth, SpaceLevel, UrgentRateLimit};
 use crate::process::health::{Check, Health};
 use crate::process::metrics::{self, Counter};

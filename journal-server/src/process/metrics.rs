@@ -88,7 +88,7 @@ proto::declare_metrics! {
         "Bytes of the journal after its newest checkpoint, on this disk; all if it has none";
     Gauge journal_checkpoint_trim_waits(journal)
         "1 on the leader while another node lacks the checkpoint that the next trim needs";
-    Gauge journal_replacement_step_seconds
+    Gauge journal_exchange_step_seconds
         "When the cluster last took a step to replace a node, in Unix time; 0: never";
     // The disk.
     Histogram journal_sync_seconds "How long the disk took for one sync, of any journal";

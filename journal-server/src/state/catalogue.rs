@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    Checkpoint, Command, FilledFrom, Member, MemberChange, Outcome, Refused, ReplacementStep, Stage, Superseded,
+    Checkpoint, Command, ExchangeStep, FilledFrom, Member, MemberChange, Outcome, Refused, Stage, Superseded,
     TrimPolicy, stem,
 };
 
@@ -20,8 +20,8 @@ pub struct Catalogue {
     pub change: Option<PendingChange>,
     /// The position of the last entry that changed `members`.
     pub changed_at: u64,
-    /// The latest steps of automatic replacement, the newest last.
-    pub steps: Vec<ReplacementStep>,
+    /// The latest steps of automatic exchange, the newest last.
+    pub steps: Vec<ExchangeStep>,
     /// Nodes that are quarantined because they lost entries that they had acknowledged. They stay in this set until
     /// they are removed from the cluster.
     pub quarantined: BTreeSet<u64>,
@@ -169,7 +169,7 @@ impl Catalogue {
                 Ok(()) => Outcome::ChangeRecorded { id: position },
                 Err(refused) => Outcome::Refused(refused),
             },
-            Command::Replacement { change, after, step } => match self.take_step(position, change, *after, step) {
+            Command::AutomaticChange { change, after, step } => match self.take_step(position, change, *after, step) {
                 Ok(()) => Outcome::ChangeRecorded { id: position },
                 Err(refused) => Outcome::Refused(refused),
             },
@@ -354,7 +354,7 @@ impl Catalogue {
                 Some(record) => record.member = member.clone(),
                 None => return invalid("that node is not a member"),
             },
-            MemberChange::Exchange { .. } => return invalid("only automatic replacement exchanges members"),
+            MemberChange::Exchange { .. } => return invalid("only the cluster itself makes a voter a spare"),
         }
         self.begin_change(position, what, leaving);
         Ok(())
@@ -385,7 +385,7 @@ impl Catalogue {
 
 /// Whether `change` may take the place of `pending`, the change that is under way. An operator may remove or replace a
 /// node that `pending` waits for, or change that node's address, because `pending` would never end if the node is dead.
-/// A promotion, a replacement or an exchange waits for its new voter. A removal waits for a majority of the remaining
+/// A promotion or an exchange waits for its new voter. A removal waits for a majority of the remaining
 /// voters, so it may be waiting for any node. Displacing a change is safe because the membership reconciler brings a
 /// group to the catalogue's members from any state.
 fn may_displace(pending: &MemberChange, change: &MemberChange) -> bool {
@@ -540,7 +540,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replacement_that_dies_while_joining_can_be_replaced() {
+    fn a_new_voter_that_dies_while_joining_can_be_replaced() {
         let mut catalogue = three();
         create(&mut catalogue, 5, "a");
         let replace = |old, new, name| MemberChange::Replace { old, new, member: member(name) };
@@ -559,7 +559,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replacement_can_be_reverted() {
+    fn replacing_a_voter_can_be_reverted() {
         let mut catalogue = three();
         let replace = |old, new, name| Command::ChangeMembers(MemberChange::Replace { old, new, member: member(name) });
         catalogue.apply(5, &replace(2, 9, "b2"));

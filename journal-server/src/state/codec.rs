@@ -8,8 +8,8 @@ use prost::Message;
 use proto::{peer, state as wire};
 
 use super::{
-    BeginCheckpoint, Catalogue, Checkpoint, Command, FilledFrom, GroupState, Journal, JournalRecord, Member,
-    MemberChange, MemberRecord, PendingChange, Registered, ReplacementStep, Stage, Superseded, TrimPolicy,
+    BeginCheckpoint, Catalogue, Checkpoint, Command, ExchangeStep, FilledFrom, GroupState, Journal, JournalRecord,
+    Member, MemberChange, MemberRecord, PendingChange, Registered, Stage, Superseded, TrimPolicy,
 };
 
 /// The highest feature level that this build understands.
@@ -52,7 +52,7 @@ pub fn encode_command(command: &Command) -> Bytes {
         Command::AbandonFilling { id } => Wire::AbandonFilling(wire::DeleteJournal { id: *id }),
         Command::SetQuota { id, quota_bytes } => Wire::Quota(wire::SetQuota { id: *id, quota_bytes: *quota_bytes }),
         Command::ChangeMembers(change) => Wire::Change(change_out(change)),
-        Command::Replacement { change, after, step } => Wire::Replacement(wire::Replacement {
+        Command::AutomaticChange { change, after, step } => Wire::AutomaticChange(wire::AutomaticChange {
             change: Some(change_out(change)),
             after: *after,
             step: Some(step_out(step)),
@@ -105,7 +105,7 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, BadState> {
         Wire::AbandonFilling(abandon) => Command::AbandonFilling { id: abandon.id },
         Wire::Quota(quota) => Command::SetQuota { id: quota.id, quota_bytes: quota.quota_bytes },
         Wire::Change(change) => Command::ChangeMembers(change_in(change)?),
-        Wire::Replacement(wire::Replacement { change, after, step }) => Command::Replacement {
+        Wire::AutomaticChange(wire::AutomaticChange { change, after, step }) => Command::AutomaticChange {
             change: change_in(change.ok_or_else(|| missing("the change of members"))?)?,
             after,
             step: step_in(step.unwrap_or_default()),
@@ -262,12 +262,12 @@ fn superseded_in(wire: Option<wire::Superseded>) -> Superseded {
     Superseded { clusters, awaited: awaited.into_iter().map(|node| (node.address, node.name)).collect() }
 }
 
-fn step_out(step: &ReplacementStep) -> wire::ReplacementStep {
-    wire::ReplacementStep { time_ms: step.time_ms, text: step.text.clone() }
+fn step_out(step: &ExchangeStep) -> wire::ExchangeStep {
+    wire::ExchangeStep { time_ms: step.time_ms, text: step.text.clone() }
 }
 
-fn step_in(step: wire::ReplacementStep) -> ReplacementStep {
-    ReplacementStep { time_ms: step.time_ms, text: step.text }
+fn step_in(step: wire::ExchangeStep) -> ExchangeStep {
+    ExchangeStep { time_ms: step.time_ms, text: step.text }
 }
 
 fn registered_out(registered: &Registered) -> wire::Registered {
@@ -477,7 +477,7 @@ mod tests {
             (any::<u64>(), any::<u64>()).prop_map(|(id, quota_bytes)| Command::SetQuota { id, quota_bytes }),
             change().prop_map(Command::ChangeMembers),
             (change(), 0..2u64, any::<u64>(), "[a-z]{0,9}").prop_map(|(change, after, time_ms, text)| {
-                Command::Replacement { change, after, step: ReplacementStep { time_ms, text } }
+                Command::AutomaticChange { change, after, step: ExchangeStep { time_ms, text } }
             }),
             (any::<u64>(), "[a-z]{0,9}").prop_map(|(node, zone)| Command::SetZone { node, zone }),
             (any::<u64>(), any::<u64>())

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{BeginCheckpoint, JournalRecord, Member, Registered, ReplacementStep, Superseded};
+use super::{BeginCheckpoint, ExchangeStep, JournalRecord, Member, Registered, Superseded};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Command {
@@ -45,10 +45,10 @@ pub enum Command {
     ChangeMembers(MemberChange),
     /// A change of members that the catalogue's leader has decided by itself. It has no effect unless `after` is
     /// [`super::Catalogue::changed_at`].
-    Replacement {
+    AutomaticChange {
         change: MemberChange,
         after: u64,
-        step: ReplacementStep,
+        step: ExchangeStep,
     },
     /// Records the zone that a member reports.
     SetZone {

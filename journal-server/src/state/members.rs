@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replacement_joins_catches_up_and_only_then_votes() {
+    fn a_new_voter_joins_catches_up_and_only_then_votes() {
         let (mut state, mut view) = formed();
         let what = MemberChange::Replace { old: 2, new: 9, member: member(9) };
         let catalogue = change(&mut state, 5, what);

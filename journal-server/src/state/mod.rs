@@ -8,9 +8,9 @@ mod catalogue;
 mod checkpoints;
 mod codec;
 mod command;
+mod exchange;
 mod fillings;
 mod members;
-mod replacement;
 mod superseded;
 mod types;
 
@@ -18,9 +18,9 @@ pub use catalogue::{Catalogue, JournalRecord, MemberRecord, PendingChange};
 pub use checkpoints::{BeginCheckpoint, Checkpoint, Registered};
 pub use codec::{BadState, LEVEL, decode_command, decode_version, encode_command, encode_version};
 pub use command::{Command, MemberChange, Outcome, Refused};
+pub use exchange::ExchangeStep;
 pub use fillings::{FilledFrom, Stage, stem};
 pub use members::{GroupView, MemberStep, next_step};
-pub use replacement::ReplacementStep;
 pub use superseded::Superseded;
 pub use types::{Member, TrimPolicy};
 

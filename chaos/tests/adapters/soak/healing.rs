@@ -97,7 +97,7 @@ async fn a_cluster_heals_without_a_command() {
     writers.shutdown().await;
     let keys = site.heals(&written).await;
     let logs: String = cluster.nodes().iter().map(|node| std::fs::read_to_string(node.log()).unwrap()).collect();
-    let steps = logs.lines().filter(|line| line.contains("replacement step taken"));
+    let steps = logs.lines().filter(|line| line.contains("exchange step taken"));
     let count = |kind| steps.clone().filter(|line| line.contains(kind)).count();
     let (exchanges, admissions, failed) = (count("exchange: "), count("admit: "), written.lock().failed);
     println!("    {:.0?}: {rounds} rounds, {exchanges} exchanges, {admissions} admissions", began.elapsed());

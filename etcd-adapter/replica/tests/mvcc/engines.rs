@@ -232,7 +232,7 @@ fn a_piece_that_the_engine_failed_to_compact_is_not_swept() {
     for file in std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().path()) {
         if file.extension().is_some_and(|kind| kind == "sst") {
             // Damage the file so that the compaction fails. Overwrite it in place, because the engine has it open and
-            // would not see a replacement.
+            // would not see a new file.
             let mut file = std::fs::OpenOptions::new().write(true).open(file).unwrap();
             file.write_all(&[0; 100]).unwrap();
         }

@@ -80,7 +80,7 @@ impl Index {
     }
 
     /// Adds the places that a full read of a segment found, if the log still uses them. A truncation during that read
-    /// may have replaced some of the entries. Their replacements were written later, at higher offsets or in a later
+    /// may have replaced some of the entries. The new entries were written later, at higher offsets or in a later
     /// segment. So a place is added only if the place before it in the index is in the same segment and has a lower
     /// offset.
     pub(crate) fn add_places(&mut self, segment: u64, places: impl Iterator<Item = Place>) {

@@ -119,10 +119,10 @@ fn a_torn_first_state_frame_loses_no_state() {
     assert!(torn_off > 3, "the scenario occurred only {torn_off} times");
 }
 
-/// Truncated entries stay in the segment, before their replacements. After a restart a reader must find the
-/// replacements.
+/// Truncated entries stay in the segment, before the entries that replace them. After a restart a reader must find the
+/// new entries.
 #[test]
-fn a_replaced_entry_reads_as_its_replacement() {
+fn a_replaced_entry_reads_as_the_new_one() {
     let (mut machine, mut rng) = machine_of(64 << 10);
     append(&mut machine, 1, 6, 50);
     machine.submit(Request::Truncate(Some(LogId::new(1, 2))));

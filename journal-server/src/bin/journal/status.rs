@@ -10,7 +10,7 @@ use crate::connect::Connection;
 use crate::format::{Table, age, bytes, count, generation, millis, plural};
 use journal_server::view::{Journal, Node, View};
 
-/// How long a step of automatic replacement is shown. A week leaves time to look at its ticket.
+/// How long a step of automatic exchange is shown. A week leaves time to look at its ticket.
 const STEP_SHOWN: Duration = Duration::from_secs(7 * 86_400);
 
 #[derive(clap::Args)]

@@ -1,4 +1,4 @@
-//! Decides the next step of automatic replacement. It does no I/O.
+//! Decides the next step of automatic exchange. It does no I/O.
 //!
 //! 1. **Exchange** a failed voter with a fit spare, unless a zone would gain a majority of the voters.
 //! 2. **Remove** a failed spare whose name another member has, if another node of that name answers at its address.

@@ -106,7 +106,7 @@ impl World {
         let Some(command) = decide(&self.catalogue, &self.checks, &answers, self.now, 0) else { return };
         let majority_before = self.zone_with_majority();
         self.apply(&command);
-        let Command::Replacement { change, step, .. } = command else { return };
+        let Command::AutomaticChange { change, step, .. } = command else { return };
         self.steps.push((step.text.split(':').next().unwrap().to_owned(), self.now));
 
         let members = || self.catalogue.members.values();

@@ -1,4 +1,4 @@
-//! Applies the steps of automatic replacement, which `node/replacement/` decides.
+//! Applies the steps of automatic exchange, which `node/exchange/` decides.
 //!
 //! No step changes the number of voters, whatever its proposer asks for. A step also names the state of the members for
 //! which it was decided (compare-and-swap). So it has no effect after a command of an operator that came first, and a
@@ -11,7 +11,7 @@ const STEPS_MAX: usize = 8;
 
 /// A step as operators see it. No decision depends on it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize)]
-pub struct ReplacementStep {
+pub struct ExchangeStep {
     /// In milliseconds since 1970, by the clock of the catalogue's leader.
     pub time_ms: u64,
     pub text: String,
@@ -23,7 +23,7 @@ impl Catalogue {
         position: u64,
         change: &MemberChange,
         after: u64,
-        step: &ReplacementStep,
+        step: &ExchangeStep,
     ) -> Result<(), Refused> {
         if after != self.changed_at {
             return Err(Refused::OtherMembers);
@@ -91,8 +91,8 @@ mod tests {
     }
 
     fn step(catalogue: &Catalogue, change: MemberChange) -> Command {
-        let step = ReplacementStep { time_ms: 7, text: format!("{change:?}") };
-        Command::Replacement { change, after: catalogue.changed_at, step }
+        let step = ExchangeStep { time_ms: 7, text: format!("{change:?}") };
+        Command::AutomaticChange { change, after: catalogue.changed_at, step }
     }
 
     /// Whether the command is recorded. A refused command must change nothing.

@@ -1,4 +1,4 @@
-//! Automatic replacement of failed nodes (self-healing): a loop in the catalogue's leader.
+//! Automatic exchange of failed nodes (self-healing): a loop in the catalogue's leader.
 //!
 //! Every learner is a *spare*. Every node checks the readiness of every member (`checks.rs`), so that a new leader can
 //! go on at once. The leader decides at most one step at a time (`rules.rs`), and records it in the catalogue. The
@@ -25,7 +25,7 @@ use crate::journal::Leadership;
 use crate::node::Node;
 use crate::node::catalogue::Groups;
 use crate::refusal::Reason;
-use crate::state::{Catalogue, Command, Member, MemberChange, ReplacementStep};
+use crate::state::{Catalogue, Command, ExchangeStep, Member, MemberChange};
 
 /// Longest time for one step, with its probes. A step that is given up is decided again.
 const STEP_MAX: Duration = Duration::from_secs(10);
@@ -49,7 +49,7 @@ pub async fn run(node: Arc<Node>, groups: Arc<Groups>) {
             if matches!(groups.system().leadership(), Leadership::Leading { .. })
                 && let Err(error) = timeout(STEP_MAX, step(&node, &groups)).await.unwrap_or_else(|it| Err(it.into()))
             {
-                tracing::debug!("replacement step not taken: {error:#}");
+                tracing::debug!("exchange step not taken: {error:#}");
             }
         }
     };
@@ -62,12 +62,12 @@ async fn step(node: &Node, groups: &Groups) -> anyhow::Result<()> {
     let command =
         groups.with_catalogue(|catalogue| decide(catalogue, &node.checks.lock(), &answers, Instant::now(), time_ms));
     let Some(command) = command else { return Ok(()) };
-    if let Command::Replacement { change: MemberChange::AddLearner { node: id, member }, .. } = &command {
+    if let Command::AutomaticChange { change: MemberChange::AddLearner { node: id, member }, .. } = &command {
         admit(node, groups, *id, member).await?;
     }
     groups.system().command(&command).await?;
-    if let Command::Replacement { step, .. } = command {
-        tracing::warn!(trouble = %Trouble::NODE_REPLACED, step = step.text, "replacement step taken");
+    if let Command::AutomaticChange { step, .. } = command {
+        tracing::warn!(trouble = %Trouble::NODE_REPLACED, step = step.text, "exchange step taken");
     }
     Ok(())
 }
@@ -80,8 +80,8 @@ fn decide(catalogue: &Catalogue, checks: &Checks, answers: &Answers, now: Instan
     });
     new_zone.or_else(|| {
         let change = rules::next_change(catalogue, checks, answers, now)?;
-        let step = ReplacementStep { time_ms, text: describe(catalogue, &change) };
-        Some(Command::Replacement { change, after: catalogue.changed_at, step })
+        let step = ExchangeStep { time_ms, text: describe(catalogue, &change) };
+        Some(Command::AutomaticChange { change, after: catalogue.changed_at, step })
     })
 }
 
