@@ -34,7 +34,7 @@ use crate::state::{self, Catalogue, GroupState, JournalRecord, Stage};
 /// Limit on bytes that are read in one step.
 pub(crate) const WINDOW_BYTES: usize = 1 << 20;
 /// The new journal begins this many positions before the first entry to copy. Each leader that is elected before the
-/// copy starts uses up one position, and must not take the position of that entry. The spare positions that no leader
+/// copy starts uses up one position, and must not take the position of that entry. The extra positions that no leader
 /// uses get empty entries.
 const LEADERS_MAX: u64 = 64;
 /// Payload bytes that are copied between two reports of the progress.

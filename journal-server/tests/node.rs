@@ -112,9 +112,9 @@ fn a_node_with_an_incomplete_directory_does_not_start() {
 
     // Other files and directories do not count as a log.
     std::fs::create_dir_all(groups.join("7/lost+found")).unwrap();
-    std::fs::write(groups.join("7/spare.tmp"), "").unwrap();
+    std::fs::write(groups.join("7/next.tmp"), "").unwrap();
     does_not_start();
-    assert!(groups.join("7/spare.tmp").exists());
+    assert!(groups.join("7/next.tmp").exists());
 
     std::fs::remove_file(&file).unwrap();
     does_not_start();

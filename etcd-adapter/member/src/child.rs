@@ -44,7 +44,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// runs on volumes of a few GiB.
 const SMALL_DISK_BYTES: u64 = 10 << 30;
 /// Size of the node's segments in bytes, a quarter of `journal-server`'s. Each new journal and checkpoint first fills a
-/// spare segment with zeros, which takes time in the pause of a switch, and space on a small volume.
+/// preallocated segment with zeros, which takes time in the pause of a switch, and space on a small volume.
 const SEGMENT_BYTES: u64 = 16 << 20;
 
 #[derive(Debug)]

@@ -349,10 +349,11 @@ impl Log {
     }
 
     pub fn disk_bytes(&self) -> u64 {
-        self.shared.index.read().disk_bytes() + self.shared.spares.spare_bytes()
+        self.shared.index.read().disk_bytes() + self.shared.preallocator.ready_bytes()
     }
 
-    /// Disk space in use, excluding the spare segment and the unused part of the last segment. A trim reduces it.
+    /// Disk space in use, excluding the preallocated segment and the unused part of the last segment. A trim reduces
+    /// it.
     pub fn written_bytes(&self) -> u64 {
         self.shared.index.read().written_bytes()
     }

@@ -18,8 +18,8 @@ use crate::recover::continuation::{Continuation, LogLocation};
 use crate::recover::replay::Replay;
 use crate::recover::{Report, recover};
 use crate::repair::damaged::Damaged;
+use crate::shared::preallocated::Preallocated;
 use crate::shared::ring::Ring;
-use crate::shared::spares::Spare;
 use crate::shared::{KeeperWakeup, Shared, State};
 use crate::types::{Error, Ids, Options};
 use crate::write::Writer;
@@ -55,7 +55,7 @@ impl Damaged {
 }
 
 /// Writes the start of a new incarnation to disk, and builds the log.
-fn start(location: LogLocation, mut replay: Replay, unused: Option<(u64, Spare)>) -> Result<Opened, Error> {
+fn start(location: LogLocation, mut replay: Replay, unused: Option<(u64, Preallocated)>) -> Result<Opened, Error> {
     let recovered: Arc<OnceLock<Weak<Shared>>> = Arc::default();
     let lookup = {
         let recovered = recovered.clone();
@@ -72,7 +72,7 @@ fn start(location: LogLocation, mut replay: Replay, unused: Option<(u64, Spare)>
         if opened { Ok(()) } else { layout.state(ops, SUB_INCARNATION) }
     };
     continuation.write(begin_incarnation).map_err(location.writing())?;
-    let Continuation { mut layout, spares, mut index, .. } = continuation;
+    let Continuation { mut layout, preallocator, mut index, .. } = continuation;
     index.set_written(layout.registers.outline.purged(), layout.registers.outline.last());
     // Only a later frame can prove to recovery that the State frame itself was synced. `Missing` makes the writer add a
     // Mark frame for that purpose once it is idle.
@@ -108,7 +108,7 @@ fn start(location: LogLocation, mut replay: Replay, unused: Option<(u64, Spare)>
         wake: Condvar::new(),
         notify: Notify::new(),
         index: RwLock::new(index),
-        spares,
+        preallocator,
         queued_bytes: Default::default(),
         keeper: KeeperWakeup::default(),
         holes: Mutex::default(),

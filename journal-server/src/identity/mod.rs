@@ -137,7 +137,7 @@ impl Identity {
         for group in file.groups.keys() {
             let group_dir = group_dir(dir, *group);
             // Require a segment, not just any file. A directory whose log is lost may still contain `lost+found` or an
-            // unfinished spare segment.
+            // unfinished preallocated segment.
             if !holds(&env, &group_dir, journal_log::is_segment).map_err(unusable(&group_dir))? {
                 return Err(IdentityError::LostGroup { dir: dir.to_owned(), group: *group, group_dir });
             }

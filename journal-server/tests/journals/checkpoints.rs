@@ -42,7 +42,8 @@ async fn a_journal_is_trimmed_only_up_to_its_checkpoints() {
     let disk_bytes = |status: &NodeStatus, id| status.group(id).unwrap().disk_bytes;
     let trimmed = loop {
         let status = node.status().await;
-        // What remains: the entries between the two checkpoints, the segment that is being written, and a spare one.
+        // What remains: the entries between the two checkpoints, the segment that is being written, and a preallocated
+        // one.
         if disk_bytes(&status, description.id) < 6 << 20 {
             break status;
         }

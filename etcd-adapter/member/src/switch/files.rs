@@ -30,8 +30,8 @@ use crate::settings::{Engine, Settings};
 const UNDECIDED: &str = "undecided: ";
 /// The line of a guard file that commits a takeover begins with this, and continues with the member's record.
 const TAKEN_OVER: &str = "taken over: ";
-/// The plan of a spare node: one that holds nothing of value, because etcd has the data.
-const SPARE: &str = "switch-node.json";
+/// The plan of a provisional node: one that holds nothing of value, because etcd has the data.
+const PROVISIONAL: &str = "switch-node.json";
 /// Why the last attempt has failed.
 const TRIED: &str = "switch-tried";
 /// The files that stock etcd gets when the way back commits.
@@ -88,42 +88,42 @@ impl<'a> Files<'a> {
             return self.note(UNDECIDED);
         }
         let state = self.directory.state()?;
-        let names = if matches!(state, State::Journal(_)) { [NEXT, SPARE] } else { [NEXT, ETCD_SNAP] };
+        let names = if matches!(state, State::Journal(_)) { [NEXT, PROVISIONAL] } else { [NEXT, ETCD_SNAP] };
         ensure!(
             guard_file.try_exists()? || !names.iter().any(|name| self.path(name).exists()),
             "{} was deleted during a switch: remove this member, and add it again",
             guard_file.display()
         );
         ensure!(
-            state != State::Etcd || self.spare()?.is_some() || self.directory.node_file()?.is_none(),
+            state != State::Etcd || self.provisional()?.is_some() || self.directory.node_file()?.is_none(),
             "{root} holds both etcd's data and a journal that replaced it: move one away (the journal is {})",
             self.directory.node.display()
         );
         Ok(None)
     }
 
-    pub fn spare(&self) -> anyhow::Result<Option<NodePlan>> {
-        self.directory.read(SPARE)
+    pub fn provisional(&self) -> anyhow::Result<Option<NodePlan>> {
+        self.directory.read(PROVISIONAL)
     }
 
-    /// How the member's node starts, whether it is spare or not.
+    /// How the member's node starts, whether it is provisional or not.
     pub fn plan(&self) -> anyhow::Result<Option<NodePlan>> {
         match self.directory.state()? {
             State::Journal(record) => Ok(record.node),
-            _ => self.spare(),
+            _ => self.provisional(),
         }
     }
 
-    /// Deletes the spare node, which must have stopped, and records the plan of the next one.
+    /// Deletes the provisional node, which must have stopped, and records the plan of the next one.
     pub fn renew_node(&self, plan: &NodePlan) -> anyhow::Result<()> {
-        let is_spare = self.undecided()?.is_none() && self.directory.state()? == State::Etcd;
-        ensure!(is_spare, "only a node beside etcd's data may be deleted");
+        let is_provisional = self.undecided()?.is_none() && self.directory.state()? == State::Etcd;
+        ensure!(is_provisional, "only a node beside etcd's data may be deleted");
         // A node that is half deleted must never start, so the rename comes first.
         let old = self.directory.node.with_extension("old");
         remove(&old)?;
         unless_absent(rename(&self.directory.node, &old))?;
         remove(&old)?;
-        self.directory.write(SPARE, plan)
+        self.directory.write(PROVISIONAL, plan)
     }
 
     /// Keeps this member out of further attempts, until the operator deletes the file.
@@ -189,7 +189,7 @@ impl<'a> Files<'a> {
                 }
                 unless_absent(rename(&self.path(NEXT).join("snap"), &self.path(ETCD_SNAP)))?;
                 self.adapter().clear()?;
-                directory.write(SPARE, &undecided.plan)?;
+                directory.write(PROVISIONAL, &undecided.plan)?;
                 directory.remove(TRIED)?;
                 directory.remove_record()?;
                 self.remove_guard_file()
@@ -204,7 +204,7 @@ impl<'a> Files<'a> {
     fn commit(&self, record: &Record) -> anyhow::Result<()> {
         self.directory.keep_etcd_files()?;
         self.directory.keep_record(record)?;
-        self.directory.remove(SPARE)?;
+        self.directory.remove(PROVISIONAL)?;
         self.directory.remove(TRIED)?;
         self.directory.set_guard_file("")
     }
@@ -249,7 +249,7 @@ impl<'a> Files<'a> {
 
     /// Deletes what an attempt has left. The member must not be undecided.
     pub fn tidy(&self) -> anyhow::Result<()> {
-        if self.directory.state()? == State::Etcd && self.spare()?.is_some() {
+        if self.directory.state()? == State::Etcd && self.provisional()?.is_some() {
             self.clear_adapter()?;
         }
         Ok([self.next_wal(), self.path(NEXT), self.work()].iter().try_for_each(|dir| remove(dir))?)

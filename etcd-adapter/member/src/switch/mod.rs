@@ -62,7 +62,7 @@ pub async fn resume(member: &Arc<Member>) -> anyhow::Result<()> {
 /// Lets stock etcd serve until the member must stop, or an attempt to switch has stopped it.
 pub async fn serve_etcd(member: &Arc<Member>, mut stock: Stock) -> anyhow::Result<()> {
     // Another member may be guarded, and need a majority of the nodes for its verdict.
-    if let Some(plan) = Files::of(&member.settings).spare()? {
+    if let Some(plan) = Files::of(&member.settings).provisional()? {
         member.node.start(&plan)?;
     }
     let handle = stock.handle();

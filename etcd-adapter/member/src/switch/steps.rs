@@ -161,7 +161,7 @@ impl Part<'_> {
 
     async fn import(&self) -> anyhow::Result<()> {
         reached("importing", self.attempt);
-        check_spare(&self.reader)?;
+        check_provisional(&self.reader)?;
         let journal = self.job(Job::Import).await.context("the import has failed")?;
         self.say(Step::Imported { journal }).await;
         reached("imported", self.attempt);
@@ -258,7 +258,7 @@ pub fn give_up(files: &Files<'_>, why: &str) {
 
 /// Fails unless the nodes hold at most the import of an aborted attempt, which may be deleted. That this member's
 /// directory is etcd's does not prove it, because the directory may come from a backup.
-pub fn check_spare(reader: &Reader) -> anyhow::Result<()> {
+pub fn check_provisional(reader: &Reader) -> anyhow::Result<()> {
     ensure!(!reader.seen.borrow().rule.has_committed(), "these nodes have already taken part in a switch");
     Ok(())
 }

@@ -1,7 +1,8 @@
 //! Takes over the directory of a single etcd member without stock etcd. No engine serves meanwhile.
 //!
-//! The journal is filled on a spare node, while etcd's files stay as they are. So a takeover that is interrupted begins
-//! anew, and stock etcd may serve in between. The guard file commits it, and a later start completes what follows.
+//! The journal is filled on a provisional node, while etcd's files stay as they are. So a takeover that is interrupted
+//! begins anew, and stock etcd may serve in between. The guard file commits it, and a later start completes what
+//! follows.
 
 use std::fs::File;
 use std::io::BufReader;

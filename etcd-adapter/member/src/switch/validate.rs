@@ -24,7 +24,7 @@ use crate::stock::{self, Handle};
 /// Bounds on the pause between two rounds. Between them it is a tenth of `ETCD_SWITCH_AFTER`.
 const ROUND_MIN: Duration = Duration::from_millis(250);
 const ROUND_MAX: Duration = Duration::from_secs(2);
-/// A spare node is renewed once another member's node has been outside its cluster for this long. Forming takes a
+/// A provisional node is renewed once another member's node has been outside its cluster for this long. Forming takes a
 /// fraction of it.
 const APART_MAX: Duration = Duration::from_secs(5);
 /// An estimate that allows the switch counts for this long.
@@ -34,7 +34,7 @@ const REHEARSAL_REST: u32 = 4;
 /// A switch needs room for this many copies of the data, and for this many bytes more. The copies are a temporary
 /// store, and the journal with the adapter's store, or etcd's snapshot with its new database.
 const COPIES: u64 = 3;
-const SPARE_BYTES: u64 = 256 << 20;
+const MARGIN_BYTES: u64 = 256 << 20;
 
 /// Returns when all members have joined an attempt. Never returns while the member has the engine that it wants.
 pub async fn until_all_have_joined(member: &Arc<Member>, stock: Option<Handle>) -> (Part<'_>, LastSeen) {
@@ -74,7 +74,7 @@ struct Validation<'a> {
 struct Known {
     /// The healthy cluster, and since when it has been like this.
     healthy: Option<(Healthy, Instant)>,
-    /// The client of the spare nodes that this process is forming.
+    /// The client of the provisional nodes that this process is forming.
     forming: Option<Cluster>,
     apart_since: Option<Instant>,
     /// The journal `switch`, with the id of its cluster.
@@ -115,7 +115,7 @@ impl<'a> Validation<'a> {
             reader.say_once(&Entry::Step { attempt, node, step: Step::Abort { why } }).await?;
             reader.until(|seen| seen.rule.open().is_none_or(|open| open.id != attempt).then_some(())).await?;
         }
-        if self.from == Engine::Etcd && steps::check_spare(&reader).is_ok() {
+        if self.from == Engine::Etcd && steps::check_provisional(&reader).is_ok() {
             // Only to free the space. The next import deletes that journal too.
             let _ = job::delete(&cluster, self.member.journal_name()?.as_str()).await;
         }
@@ -304,7 +304,7 @@ impl<'a> Validation<'a> {
                 (Job::RehearseExport { etcdutl: steps::etcdutl()?, stock }, bytes)
             }
         };
-        check_free(&self.member.directory.member, COPIES * bytes + SPARE_BYTES)?;
+        check_free(&self.member.directory.member, COPIES * bytes + MARGIN_BYTES)?;
         if self.from == Engine::Etcd {
             check_free(adapter, bytes)?;
         }
@@ -338,14 +338,14 @@ async fn etcd_is_healthy(stock: &Handle, configured: &str) -> anyhow::Result<Hea
     Ok(Healthy { basis, addresses: addresses.into_values().collect(), own })
 }
 
-/// Starts the spare node with etcd's member list. The old node is deleted if it was formed for another
+/// Starts the provisional node with etcd's member list. The old node is deleted if it was formed for another
 /// cluster or list, or with `anew`.
 async fn form(member: &Member, healthy: &Healthy, anew: bool) -> anyhow::Result<()> {
     let Healthy { basis: token, addresses: forms_with, own: address } = healthy.clone();
     let (plan, files) = (NodePlan { address, forms_with, token }, Files::of(&member.settings));
-    if anew || files.spare()?.as_ref() != Some(&plan) {
+    if anew || files.provisional()?.as_ref() != Some(&plan) {
         member.node.stop().await;
-        files.renew_node(&plan).context("cannot renew the spare node")?;
+        files.renew_node(&plan).context("cannot renew the provisional node")?;
     }
     Ok(member.node.start(&plan)?)
 }
@@ -362,7 +362,7 @@ fn check_turn(node: Node, terms: &Terms, reader: &Reader) -> anyhow::Result<()> 
     }
 }
 
-/// After the way back, the nodes are spare and may be deleted. So they must hold no other user's journal.
+/// After the way back, the nodes are provisional and may be deleted. So they must hold no other user's journal.
 async fn check_journals(cluster: &Cluster, own: &str) -> anyhow::Result<()> {
     let journals = cluster.admin().list().await?;
     let is_ours = |name: &str| name == own || name.starts_with(&format!("{own}.")) || name.starts_with(reader::NAME);

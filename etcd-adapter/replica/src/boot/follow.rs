@@ -61,7 +61,7 @@ impl Sources<'_> {
 
     /// Deletes the old store if it is not needed. `needs_room` says that the new store lacks space. Returns whether the
     /// old store was deleted.
-    pub(super) async fn delete_if_spare(&self, old: &SetAside, needs_room: bool) -> anyhow::Result<bool> {
+    pub(super) async fn delete_if_redundant(&self, old: &SetAside, needs_room: bool) -> anyhow::Result<bool> {
         if !self.replacement_holds(old) {
             if !needs_room || !self.closed_journal_holds(old).await {
                 return Ok(false);

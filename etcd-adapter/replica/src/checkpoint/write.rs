@@ -64,8 +64,8 @@ pub struct Writer {
     /// The content hashes that apply has received.
     pub votes: Arc<Mutex<Votes>>,
     pub progress: Arc<Mutex<Progress>>,
-    /// Whether the store has disk space to spare. A checkpoint needs spare space, because its snapshot keeps the store
-    /// from dropping old rows.
+    /// Whether the store has enough free disk space. A checkpoint needs extra space, because its snapshot keeps the
+    /// store from dropping old rows.
     pub has_space: Box<dyn Fn() -> bool + Send + Sync>,
     /// Returns false if another adapter is known to have a different state.
     pub agrees: Box<dyn Fn() -> bool + Send + Sync>,

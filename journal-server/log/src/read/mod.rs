@@ -92,7 +92,7 @@ fn read_at<T>(shared: &Shared, position: u64, mut read: impl FnMut() -> Result<T
     read().map_err(|stop| match stop {
         Stop::Error(error) => error,
         Stop::Damage { segment } => Error::Invalid {
-            path: shared.spares.dir.join(file_name(segment)),
+            path: shared.preallocator.dir.join(file_name(segment)),
             why: format!("position {position} cannot be read, although no hole covers it"),
         },
     })
@@ -146,7 +146,7 @@ pub(crate) fn read_blocking(shared: &Shared, from: u64, to: u64, max_bytes: usiz
                 continue;
             }
             return Err(Error::Invalid {
-                path: shared.spares.dir.clone(),
+                path: shared.preallocator.dir.clone(),
                 why: format!("position {at} is in the log, but no segment holds it"),
             });
         }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::replay::Replay;
 use crate::disk::{File, Fs};
 use crate::shared::index::Index;
-use crate::shared::spares::{Spare, SpareSegments};
+use crate::shared::preallocated::{Preallocated, Preallocator};
 use crate::types::{Error, Ids, Options};
 use crate::write::layout::{Active, ChainLookup, FrameLayout, PreviousSegment};
 use crate::write::ops::{DiskOps, apply_effect};
@@ -31,7 +31,7 @@ impl LogLocation {
 /// The state needed to continue writing after recovery.
 pub(crate) struct Continuation {
     pub layout: FrameLayout,
-    pub spares: Arc<SpareSegments>,
+    pub preallocator: Arc<Preallocator>,
     pub index: Index,
     /// Set if writing must begin with a new segment, because the log has no segment yet or its last one is sealed.
     /// Holds the new segment's number, and the end of the previous segment.
@@ -47,20 +47,20 @@ impl Continuation {
     pub(crate) fn on(
         location: &LogLocation,
         replay: &mut Replay,
-        unused: Option<(u64, Spare)>,
+        unused: Option<(u64, Preallocated)>,
         lookup: ChainLookup,
         seals: bool,
     ) -> Continuation {
         let index = std::mem::take(&mut replay.index);
         let last_number = index.segments().next_back().map_or(0, |segment| segment.number);
-        let spares = Arc::new(SpareSegments::new(
+        let preallocator = Arc::new(Preallocator::new(
             location.fs.clone(),
             &location.dir,
             location.options.segment_bytes,
             last_number,
         ));
-        if let Some((number, spare)) = unused {
-            spares.put(number, spare);
+        if let Some((number, next)) = unused {
+            preallocator.put(number, next);
         }
         // A placeholder for a log that has no segment yet. `open_segment` replaces it before anything is written.
         let mut active = Active::new(0, Arc::new(NoFile), 0);
@@ -93,8 +93,9 @@ impl Continuation {
         if !seals {
             options.segment_bytes = u64::MAX;
         }
-        let layout = FrameLayout::new(location.ids, incarnation, &options, registers, active, spares.clone(), lookup);
-        Continuation { layout, spares, index, begins }
+        let layout =
+            FrameLayout::new(location.ids, incarnation, &options, registers, active, preallocator.clone(), lookup);
+        Continuation { layout, preallocator, index, begins }
     }
 
     /// Writes and syncs the frames that the callback `what` lays out. Begins a new segment first if necessary. The last

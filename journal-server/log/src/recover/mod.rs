@@ -50,8 +50,8 @@
 //! - Both copies of a segment's header are bad, its frames were synced: beyond repair. Then: refused, untouched.
 //! - Leftovers of cut frames, after the end of the log: data from an earlier opening of the log (an older incarnation).
 //!   Then: zeroed before anything is appended.
-//! - Blocks that cannot be read, after the end of the log or in a spare segment: never used. Then: the blocks are
-//!   zeroed, or the whole spare segment is replaced.
+//! - Blocks that cannot be read, after the end of the log or in a preallocated segment: never used. Then: the blocks
+//!   are zeroed, or the whole preallocated segment is replaced.
 //! - The last segment ends with its Seal (the frame that closes a segment), and the next file does not exist: a lost
 //!   segment, because the next file's name is synced before the Seal is written. Then: refused.
 //! - The log has no segment that was ever written to, although the node file says that this node holds the journal: a
@@ -76,10 +76,10 @@ use crate::disk::{File, Fs};
 use crate::format::scan::{Window, dirty_end, next_header};
 use crate::recover::continuation::LogLocation;
 use crate::recover::replay::{BegunSegment, Replay};
-use crate::shared::spares::Spare;
+use crate::shared::preallocated::Preallocated;
 
-/// Recovers the log in the directory: cuts torn ends, and returns the spare segment if there is one.
-pub(crate) fn recover(location: &LogLocation) -> Result<(Replay, Option<(u64, Spare)>), Error> {
+/// Recovers the log in the directory: cuts torn ends, and returns the preallocated segment if there is one.
+pub(crate) fn recover(location: &LogLocation) -> Result<(Replay, Option<(u64, Preallocated)>), Error> {
     let LogLocation { fs, dir, ids, options, .. } = location;
     let files = find(fs.as_ref(), dir, options)?;
     let Files { begun, unused } = begun(fs.as_ref(), dir, ids, files)?;
@@ -102,9 +102,9 @@ pub(crate) fn recover(location: &LogLocation) -> Result<(Replay, Option<(u64, Sp
 
 struct Files {
     begun: Vec<BegunSegment>,
-    /// The spare segment and its number. This file has no valid header: either it was only preallocated, or a crash
-    /// interrupted the write of its header.
-    unused: Option<(u64, Spare)>,
+    /// The preallocated segment and its number. This file has no valid header: either it was only preallocated, or a
+    /// crash interrupted the write of its header.
+    unused: Option<(u64, Preallocated)>,
 }
 
 fn find(fs: &dyn Fs, dir: &Path, options: &Options) -> Result<Vec<(u64, PathBuf)>, Error> {
@@ -126,7 +126,7 @@ fn find(fs: &dyn Fs, dir: &Path, options: &Options) -> Result<Vec<(u64, PathBuf)
 }
 
 /// Syncs all files that may hold unsynced bytes. Sorts the files into begun segments, which have a header, and the
-/// spare segment.
+/// preallocated segment.
 fn begun(fs: &dyn Fs, dir: &Path, ids: &Ids, files: Vec<(u64, PathBuf)>) -> Result<Files, Error> {
     fs.sync_dir(dir).map_err(Error::io(format!("syncing {}", dir.display())))?;
     let mut opened = Vec::with_capacity(files.len());
@@ -176,8 +176,8 @@ fn begun(fs: &dyn Fs, dir: &Path, ids: &Ids, files: Vec<(u64, PathBuf)>) -> Resu
                     from = frame.offset + 8;
                 }
                 // No frame proves a sync in this file. So the segment was never begun, or its first write batch is
-                // torn. Either way nothing in it was acknowledged. The first such file becomes the spare segment, and
-                // any others are deleted.
+                // torn. Either way nothing in it was acknowledged. The first such file becomes the preallocated
+                // segment, and any others are deleted.
                 if unused.is_some() {
                     fs.unlink(&path).map_err(io("removing"))?;
                     continue;
@@ -192,14 +192,14 @@ fn begun(fs: &dyn Fs, dir: &Path, ids: &Ids, files: Vec<(u64, PathBuf)>) -> Resu
                     file.zero(0, written).map_err(io("clearing"))?;
                     file.sync().map_err(io("syncing"))?;
                 }
-                unused = Some((number, Spare { path, file, file_bytes }));
+                unused = Some((number, Preallocated { path, file, file_bytes }));
             }
         }
     }
     // A file with unreadable blocks must not become the next segment.
-    if is_bad && let Some((_, spare)) = &mut unused {
-        let replacing = Error::io(format!("replacing {}", spare.path.display()));
-        (spare.file, spare.file_bytes) = (replace(fs, dir, &spare.path).map_err(replacing)?, 0);
+    if is_bad && let Some((_, next)) = &mut unused {
+        let replacing = Error::io(format!("replacing {}", next.path.display()));
+        (next.file, next.file_bytes) = (replace(fs, dir, &next.path).map_err(replacing)?, 0);
     }
     Ok(Files { begun, unused })
 }

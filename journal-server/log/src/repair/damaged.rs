@@ -19,7 +19,7 @@ use crate::recover::{Report, read_header};
 use crate::repair::rewrite::{End, RepairContext, rewrite};
 use crate::shared::index::Stretch;
 use crate::shared::open_hole::OpenHole;
-use crate::shared::spares::Spare;
+use crate::shared::preallocated::Preallocated;
 use crate::types::{Error, Hole, LogEntry, LogId, Version, Vote, next_position};
 
 pub struct Damaged {
@@ -56,7 +56,7 @@ impl std::fmt::Debug for Damaged {
 }
 
 impl Damaged {
-    pub(crate) fn new(location: LogLocation, mut replay: Replay, unused: Option<(u64, Spare)>) -> Damaged {
+    pub(crate) fn new(location: LogLocation, mut replay: Replay, unused: Option<(u64, Preallocated)>) -> Damaged {
         let lookup = Box::new(|position| Err(Error::Refused { why: format!("the log below {position} is damaged") }));
         let registers = &replay.registers;
         let (vote, committed) = (registers.vote, registers.committed);
@@ -309,7 +309,7 @@ impl Damaged {
         let context = RepairContext {
             ids: &self.location.ids,
             options: &self.location.options,
-            spares: &self.continuation.spares,
+            preallocator: &self.continuation.preallocator,
             // Require no other positions. If the old file has new damage, the recovery in `reopen` finds that hole.
             required: 0..0,
         };

@@ -248,7 +248,8 @@ fn repair(shared: &Shared, number: u64, open_holes: &[&OpenHole]) -> Result<(), 
     // entries. It must not replace the old file in that case, because only the old file's index shows that these
     // entries belong in this segment.
     let required = positions_in(shared, number);
-    let context = RepairContext { ids: &shared.ids, options: &shared.options, spares: &shared.spares, required };
+    let context =
+        RepairContext { ids: &shared.ids, options: &shared.options, preallocator: &shared.preallocator, required };
     let replay = match rewrite(&context, &segment, &End::Followed(next), open_holes) {
         Err(refused @ Error::Refused { .. }) => {
             if let Ok(replay) = examine(shared, &segment) {

@@ -21,7 +21,7 @@ use crate::recover::read_header;
 use crate::recover::replay::{BegunSegment, Replay};
 use crate::shared::index::Segment;
 use crate::shared::open_hole::OpenHole;
-use crate::shared::spares::SpareSegments;
+use crate::shared::preallocated::Preallocator;
 use crate::types::{Error, Ids, LogId, Options, next_position};
 use crate::write::layout::{Active, FrameLayout, Registers};
 use crate::write::ops::DiskOps;
@@ -45,7 +45,7 @@ const KEPT_FREE_PART: u64 = 8;
 pub(crate) struct RepairContext<'a> {
     pub ids: &'a Ids,
     pub options: &'a Options,
-    pub spares: &'a Arc<SpareSegments>,
+    pub preallocator: &'a Arc<Preallocator>,
     /// Positions that must be readable in the new file, besides those of the holes.
     pub required: Range<u64>,
 }
@@ -69,15 +69,15 @@ pub(crate) fn rewrite(
     open_holes: &[&OpenHole],
 ) -> Result<Replay, Error> {
     let path = old.path.with_extension("tmp");
-    let fs = &context.spares.fs;
+    let fs = &context.preallocator.fs;
     // An earlier, failed attempt may have left the file behind.
     let _ = fs.unlink(&path);
-    let space_check = context.spares.check_free_space(old.end, context.options.segment_bytes / KEPT_FREE_PART);
+    let space_check = context.preallocator.check_free_space(old.end, context.options.segment_bytes / KEPT_FREE_PART);
     space_check.map_err(Error::io(format!("repairing {}", old.path.display())))?;
     let result = fs.create(&path).map_err(Error::io(format!("creating {}", path.display()))).and_then(|file| {
         let replay = write(context, old, end, open_holes, &path, file)?;
         let renaming = Error::io(format!("replacing {}", old.path.display()));
-        fs.rename(&path, &old.path).and_then(|()| context.spares.sync_names()).map_err(renaming)?;
+        fs.rename(&path, &old.path).and_then(|()| context.preallocator.sync_names()).map_err(renaming)?;
         Ok(replay)
     });
     result.inspect_err(|_| drop(fs.unlink(&path)))
@@ -161,7 +161,8 @@ impl<'a> SegmentCopy<'a> {
         let frame_bytes = context.options.frame_bytes.max(FRAME_BYTES_MIN);
         let options = Options { segment_bytes: u64::MAX, frame_bytes, ..context.options.clone() };
         let (active, registers) = (Active::new(number, file, 0), Registers::default());
-        let mut layout = FrameLayout::new(*context.ids, 0, &options, registers, active, context.spares.clone(), lookup);
+        let mut layout =
+            FrameLayout::new(*context.ids, 0, &options, registers, active, context.preallocator.clone(), lookup);
         layout.is_synced_before_use = true;
         SegmentCopy { context, layout, ops: DiskOps::default(), header_state: None, seal: None }
     }

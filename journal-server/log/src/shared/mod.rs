@@ -3,8 +3,8 @@
 
 pub(crate) mod index;
 pub(crate) mod open_hole;
+pub(crate) mod preallocated;
 pub(crate) mod ring;
-pub(crate) mod spares;
 
 use std::collections::VecDeque;
 use std::io;
@@ -17,8 +17,8 @@ use tokio::time::Instant;
 
 use self::index::Index;
 use self::open_hole::OpenHole;
+use self::preallocated::Preallocator;
 use self::ring::Ring;
-use self::spares::SpareSegments;
 use crate::format::Hints;
 use crate::format::outline::{Outline, Versions};
 use crate::metrics::Metrics;
@@ -115,7 +115,7 @@ pub(crate) struct Shared {
     pub wake: Condvar,
     pub notify: Notify,
     pub index: RwLock<Index>,
-    pub spares: Arc<SpareSegments>,
+    pub preallocator: Arc<Preallocator>,
     pub queued_bytes: AtomicUsize,
     pub keeper: KeeperWakeup,
     pub holes: Mutex<Vec<OpenHole>>,
@@ -193,8 +193,8 @@ pub(crate) struct KeeperWakeup {
     pub state: Mutex<Wakeup>,
     pub wake: Condvar,
     pub notify: Notify,
-    /// True if the keeper's last step failed, so that it pauses before it retries. While a spare segment is due, the
-    /// writer normally wakes the keeper after every batch. It must not do so during this pause, because each wakeup
+    /// True if the keeper's last step failed, so that it pauses before it retries. While a preallocated segment is due,
+    /// the writer normally wakes the keeper after every batch. It must not do so during this pause, because each wakeup
     /// would cause a retry, which creates a file and logs a line.
     pub retries: AtomicBool,
 }

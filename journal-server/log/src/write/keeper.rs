@@ -10,19 +10,20 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crate::shared::Shared;
-use crate::shared::spares::PartialSpare;
+use crate::shared::preallocated::PartlyZeroed;
 
 /// Time until the next attempt after a failure. The usual cause is a full disk, which has free space again only after
 /// something is deleted.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// The keeper fills the next segment (the spare) with zeros, one piece at a time. It pauses this long between two
-/// pieces, so that other writes get most of the disk. A spare of 64 pieces takes about a third of a second.
+/// The keeper fills the next segment with zeros, one piece at a time. It pauses this long between two
+/// pieces, so that other writes get most of the disk. A preallocated segment of 64 pieces takes about a third of a
+/// second.
 const PIECE_PAUSE: Duration = Duration::from_millis(4);
 
 pub struct Keeper {
     shared: Arc<Shared>,
-    partial: Option<PartialSpare>,
+    partial: Option<PartlyZeroed>,
 }
 
 /// Whether a step left work for the next one.
@@ -53,7 +54,7 @@ impl Keeper {
         if self.shared.state.lock().failed.is_some() {
             return Ok(WorkLeft::Nothing);
         }
-        let done = self.remove_purged().and_then(|()| self.prepare_spare());
+        let done = self.remove_purged().and_then(|()| self.preallocate());
         self.shared.keeper.retries.store(done.is_err(), Ordering::Relaxed);
         if let Err(error) = &done
             && !is_full(error)
@@ -73,31 +74,31 @@ impl Keeper {
             let _patching = self.shared.patching.lock();
             let oldest = self.shared.index.read().purged_segment().cloned();
             let Some(segment) = oldest else { return Ok(()) };
-            let spares = &self.shared.spares;
-            match spares.fs.unlink(&segment.path) {
+            let preallocator = &self.shared.preallocator;
+            match preallocator.fs.unlink(&segment.path) {
                 // An earlier attempt deleted the file, and failed afterwards.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 unlinked => unlinked?,
             }
-            spares.sync_names()?;
+            preallocator.sync_names()?;
             self.shared.index.write().forget_oldest();
             tracing::debug!(journal = &*self.shared.options.name, segment = segment.number, "segment removed");
         }
     }
 
-    fn prepare_spare(&mut self) -> io::Result<WorkLeft> {
-        let spares = &self.shared.spares;
-        if spares.has_spare() || !self.shared.options.preallocate {
+    fn preallocate(&mut self) -> io::Result<WorkLeft> {
+        let preallocator = &self.shared.preallocator;
+        if preallocator.is_ready() || !self.shared.options.preallocate {
             return Ok(WorkLeft::Nothing);
         }
-        let mut spare = match self.partial.take() {
-            Some(spare) => spare,
-            None => spares.begin()?,
+        let mut next = match self.partial.take() {
+            Some(next) => next,
+            None => preallocator.begin()?,
         };
-        if spares.advance(&mut spare)? {
+        if preallocator.advance(&mut next)? {
             return Ok(WorkLeft::Nothing);
         }
-        self.partial = Some(spare);
+        self.partial = Some(next);
         Ok(WorkLeft::More)
     }
 
@@ -191,8 +192,9 @@ mod tests {
             panic!("an empty disk is not damaged")
         };
         disk.set_capacity(disk.used_bytes() + SEGMENT_BYTES);
-        assert!(keeper.step().is_err_and(|error| is_full(&error)), "the spare segment must not fit");
-        // Fill half of the segment. From a quarter on, the writer normally wakes the keeper to get a spare segment.
+        assert!(keeper.step().is_err_and(|error| is_full(&error)), "the preallocated segment must not fit");
+        // Fill half of the segment. From a quarter on, the writer normally wakes the keeper to get a preallocated
+        // segment.
         for position in 1..=5 {
             let entry = LogEntry::new(LogId::new(1, position), Kind::Entry, vec![7; ENTRY_BYTES]);
             log.append(vec![entry], Box::new(|_| ()));

@@ -19,7 +19,7 @@ use crate::format::{
     align_up, align8, encode_table, encode_trailer, encode_versions, second_copy_offset,
 };
 use crate::shared::index::Segment;
-use crate::shared::spares::SpareSegments;
+use crate::shared::preallocated::Preallocator;
 use crate::types::{
     Error, Ids, LogEntry, LogId, Options, Version, Vote, WriterTable, chain_next, chain_of_mark, next_position,
 };
@@ -103,7 +103,7 @@ pub(crate) struct FrameLayout {
     index_step_bytes: u64,
     pub registers: Registers,
     pub active: Active,
-    spares: Arc<SpareSegments>,
+    preallocator: Arc<Preallocator>,
     chain_lookup: ChainLookup,
     /// Chain checksums of the newest entries, up to the last one.
     recent: VecDeque<u64>,
@@ -141,7 +141,7 @@ impl FrameLayout {
         options: &Options,
         registers: Registers,
         active: Active,
-        spares: Arc<SpareSegments>,
+        preallocator: Arc<Preallocator>,
         chain_lookup: ChainLookup,
     ) -> Self {
         FrameLayout {
@@ -152,7 +152,7 @@ impl FrameLayout {
             index_step_bytes: options.index_step_bytes,
             registers,
             active,
-            spares,
+            preallocator,
             chain_lookup,
             recent: VecDeque::new(),
             pending: Vec::new(),
@@ -165,8 +165,8 @@ impl FrameLayout {
 
     /// Begins a segment: either the first segment of the log, or the successor of the sealed segment `previous`.
     pub(crate) fn open_segment(&mut self, ops: &mut DiskOps, number: u64, previous: PreviousSegment) -> io::Result<()> {
-        let spare = self.spares.take(number)?;
-        self.active = Active::new(number, spare.file.clone(), spare.file_bytes);
+        let next = self.preallocator.take(number)?;
+        self.active = Active::new(number, next.file.clone(), next.file_bytes);
         let header = SegmentHeader {
             ids: self.ids,
             number,
@@ -184,10 +184,10 @@ impl FrameLayout {
         ops.stage(&bytes);
         ops.effects.push(Effect::Opened(Segment {
             number,
-            path: spare.path,
-            file: spare.file,
+            path: next.path,
+            file: next.file,
             end: DATA_START,
-            file_bytes: spare.file_bytes,
+            file_bytes: next.file_bytes,
             sealed: false,
         }));
         self.put_state(ops, 0)?;

@@ -83,13 +83,13 @@ pub struct Writer {
     pub(crate) shared: Arc<Shared>,
     layout: FrameLayout,
     /// Memory of the last batch, reused for the next one.
-    spare: Option<DiskOps>,
+    recycled: Option<DiskOps>,
     ended: bool,
 }
 
 impl Writer {
     pub(crate) fn new(shared: Arc<Shared>, layout: FrameLayout) -> Self {
-        Writer { shared, layout, spare: None, ended: false }
+        Writer { shared, layout, recycled: None, ended: false }
     }
 
     /// Takes queued requests, up to the batch limits, and lays them out as one batch.
@@ -226,7 +226,7 @@ impl Writer {
             moved
         };
         self.shared.queued_bytes.fetch_sub(weight, Ordering::Relaxed);
-        if purge_moved || rotated || self.spare_is_due() {
+        if purge_moved || rotated || self.preallocation_is_due() {
             self.shared.keeper.wake();
         }
         let newest_append = answers.iter().rposition(|answer| matches!(answer, Answer::Append(_)));
@@ -238,7 +238,7 @@ impl Writer {
             }
         }
         ops.recycle(KEEP_STAGED_BYTES);
-        self.spare = Some(ops);
+        self.recycled = Some(ops);
         if closes {
             self.ended = true;
         }
@@ -297,7 +297,7 @@ impl Writer {
 
     fn empty_batch(&mut self, weight: usize) -> WriteBatch {
         WriteBatch {
-            ops: self.spare.take().unwrap_or_default(),
+            ops: self.recycled.take().unwrap_or_default(),
             error: None,
             answers: Vec::new(),
             weight,
@@ -325,15 +325,15 @@ impl Writer {
         metrics.rotations.increment(u64::from(ops.rotations));
     }
 
-    /// Whether the writer should wake the keeper after this batch, so that the keeper prepares the next (spare) segment
-    /// without its usual pauses. True if a quarter of the current segment is written and no spare is ready. But false
-    /// while the keeper's last step has failed, because the keeper then retries on its own timer.
-    fn spare_is_due(&self) -> bool {
-        let Shared { options, spares, keeper, .. } = &*self.shared;
+    /// Whether the writer should wake the keeper after this batch, so that the keeper prepares the next segment
+    /// without its usual pauses. True if a quarter of the current segment is written and no preallocated segment is
+    /// ready. But false while the keeper's last step has failed, because the keeper then retries on its own timer.
+    fn preallocation_is_due(&self) -> bool {
+        let Shared { options, preallocator, keeper, .. } = &*self.shared;
         options.preallocate
             && self.layout.active.offset * 4 > options.segment_bytes
             && !keeper.retries.load(Ordering::Relaxed)
-            && !spares.has_spare()
+            && !preallocator.is_ready()
     }
 
     /// How long to wait for new requests before `Writer::idle` runs, which writes a mark and frees memory.
@@ -364,7 +364,7 @@ impl Writer {
         state.queue.shrink_to_fit();
         drop(state);
         self.layout.shrink();
-        self.spare = None;
+        self.recycled = None;
     }
 }
 

@@ -438,7 +438,8 @@ fn a_crash_loses_only_the_hints_of_lost_entries() {
     assert_eq!((log.recovered_commit(), log.recovered_applied()), (first, first));
 }
 
-/// The last free space is reserved for votes, so the keeper must leave it free when a whole spare segment does not fit.
+/// The last free space is reserved for votes, so the keeper must leave it free when a whole preallocated segment does
+/// not fit.
 #[test]
 fn a_vote_is_written_on_a_nearly_full_disk() {
     for tries in 0..12 {
@@ -481,10 +482,10 @@ fn a_repair_leaves_the_last_free_space_to_votes() {
     machine.read_all().unwrap();
 }
 
-/// An abandoned spare file may remain, because a full disk can even refuse to delete it. The keeper's next attempt to
-/// prepare a spare must reuse that file.
+/// An abandoned preallocated file may remain, because a full disk can even refuse to delete it. The keeper's next
+/// attempt to prepare a preallocated segment must reuse that file.
 #[test]
-fn an_unfinished_spare_is_reused() {
+fn an_unfinished_preallocated_segment_is_reused() {
     let (mut machine, _) = machine();
     for _ in 0..8 {
         for op in [Op::Write, Op::Unlink] {
@@ -526,13 +527,14 @@ fn the_keeper_retries_after_running_out_of_descriptors() {
     assert!(segments(&machine).len() < before - 1, "the keeper removed at most one segment");
 }
 
-/// The keeper creates the spare segment, but fails to sync the directory. The writer must still be able to use it.
+/// The keeper creates the preallocated segment, but fails to sync the directory. The writer must still be able to use
+/// it.
 #[test]
-fn a_spare_with_an_unsynced_name_is_used() {
+fn a_preallocated_segment_with_an_unsynced_name_is_used() {
     let (mut machine, mut rng) = machine();
-    let spare = Path::new(DIR).join("0000000000000002.seg");
+    let next = Path::new(DIR).join("0000000000000002.seg");
     machine.disk.fail(Fault { op: Op::SyncDir, skip: 0, times: 1, errno: libc::EMFILE });
-    while !machine.disk.files(Path::new(DIR)).contains(&spare) {
+    while !machine.disk.files(Path::new(DIR)).contains(&next) {
         machine.step_keeper();
     }
     append(&mut machine, 1, 4, 6000);

@@ -568,20 +568,20 @@ fn cut_frames_never_reappear() {
 #[test]
 fn an_unreadable_unused_block_is_harmless() {
     const SEGMENT: u64 = 32 << 10;
-    // The last block of a file is unreadable. In the first round the file is still the spare segment, and in the second
-    // round the log already writes to it.
+    // The last block of a file is unreadable. In the first round the file is still the preallocated segment, and in the
+    // second round the log already writes to it.
     for begun in [false, true] {
         let mut case = case(SEGMENT);
-        let spare = Path::new(DIR).join("0000000000000002.seg");
-        while !case.machine.disk.files(Path::new(DIR)).contains(&spare) {
+        let next = Path::new(DIR).join("0000000000000002.seg");
+        while !case.machine.disk.files(Path::new(DIR)).contains(&next) {
             case.machine.step_keeper();
         }
-        while begun && case.end().0 != spare {
+        while begun && case.end().0 != next {
             case.append(1);
         }
         case.power_cut();
-        assert_eq!(case.machine.disk.durable_bytes(&spare).unwrap().len() as u64, SEGMENT);
-        case.machine.disk.make_unreadable(&spare, SEGMENT - 1..SEGMENT);
+        assert_eq!(case.machine.disk.durable_bytes(&next).unwrap().len() as u64, SEGMENT);
+        case.machine.disk.make_unreadable(&next, SEGMENT - 1..SEGMENT);
         case.must_stay_writable();
     }
 }
@@ -624,17 +624,17 @@ fn a_known_log_without_a_begun_segment_does_not_open() {
     must_be_lost();
 }
 
-/// A crash may leave a sealed segment, followed by a spare segment that is still unused. If a block of the spare is
-/// unreadable, recovery replaces the spare. A file with the spare's name must exist at every step, because recovery
-/// treats a sealed segment without a successor as a lost log.
+/// A crash may leave a sealed segment, followed by a preallocated segment that is still unused. If a block of the
+/// latter is unreadable, recovery replaces it. A file with its name must exist at every step, because recovery treats a
+/// sealed segment without a successor as a lost log.
 #[test]
-fn an_unreadable_spare_is_replaced_without_losing_its_name() {
+fn an_unreadable_preallocated_segment_is_replaced_without_losing_its_name() {
     const SEGMENT: u64 = 16 << 10;
-    let [first, spare] = ["0000000000000001.seg", "0000000000000002.seg"].map(|name| Path::new(DIR).join(name));
+    let [first, next] = ["0000000000000001.seg", "0000000000000002.seg"].map(|name| Path::new(DIR).join(name));
     // Writes a batch that fills the first segment, and cuts the power after `steps` disk operations.
     let cut_after = |steps| {
         let mut case = case(SEGMENT);
-        while !case.machine.disk.files(Path::new(DIR)).contains(&spare) {
+        while !case.machine.disk.files(Path::new(DIR)).contains(&next) {
             case.machine.step_keeper();
         }
         case.submit(20);
@@ -648,8 +648,11 @@ fn an_unreadable_spare_is_replaced_without_losing_its_name() {
         bytes[bytes.len().saturating_sub(64)..].starts_with(b"JRNLEND\n")
     };
     let mut case = (0..).map(cut_after).find(is_sealed).unwrap();
-    assert!(case.machine.disk.durable_bytes(&spare).unwrap().iter().all(|byte| *byte == 0), "the spare must be unused");
-    case.machine.disk.make_unreadable(&spare, SEGMENT - 1..SEGMENT);
+    assert!(
+        case.machine.disk.durable_bytes(&next).unwrap().iter().all(|byte| *byte == 0),
+        "the preallocated segment must be unused"
+    );
+    case.machine.disk.make_unreadable(&next, SEGMENT - 1..SEGMENT);
     for stop in 0.. {
         let opening = case.machine.fork();
         opening.disk.stop_after(stop);

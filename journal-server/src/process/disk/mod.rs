@@ -309,8 +309,8 @@ impl Disk {
 
     fn until_next_sample(&self) -> Duration {
         let free = self.0.estimate.lock().available(self.0.quota);
-        let spare = free.saturating_sub(self.0.thresholds.low().saturating_add(self.kept_free()));
-        let fills_in = Duration::from_millis(spare / (FAST_DISK_BYTES_PER_SECOND / 1000));
+        let usable = free.saturating_sub(self.0.thresholds.low().saturating_add(self.kept_free()));
+        let fills_in = Duration::from_millis(usable / (FAST_DISK_BYTES_PER_SECOND / 1000));
         fills_in.clamp(SAMPLE_MIN, SAMPLE_MAX)
     }
 
