@@ -11,14 +11,7 @@ use std::time::{Duration, Instant};
 use journal_client::{AppendError, Cluster, Entry, Journal, Reason, Settings, TcpConnector, TrimPolicy};
 
 /// Space thresholds that suit the small quotas of these tests.
-const SPACE_FLAGS: [&str; 6] = [
-    "--segment-size=1MiB",
-    "--entry-max=256KiB",
-    "--space-low=10MiB",
-    "--space-urgent=6MiB",
-    "--space-reserve=4MiB",
-    "--space-floor=2MiB",
-];
+const SPACE_FLAGS: [&str; 3] = ["--segment-size=1MiB", "--entry-max=256KiB", "--space-low=20MiB"];
 
 /// The nodes of a cluster, each with its own `--disk-quota`. They end with the test.
 struct Nodes {
@@ -70,7 +63,7 @@ impl Drop for Nodes {
 
 #[tokio::test]
 async fn a_node_started_short_of_space_reports_it() {
-    let nodes = Nodes::start(&["8MiB"]);
+    let nodes = Nodes::start(&["18MiB"]);
     let deadline = Instant::now() + Duration::from_secs(30);
     let status = loop {
         match nodes.client.admin().status(&nodes.addresses[0]).await {
@@ -89,7 +82,7 @@ async fn a_node_started_short_of_space_reports_it() {
 /// refusing entries, because the other nodes still have space.
 #[tokio::test]
 async fn a_leader_short_of_space_hands_over_first() {
-    let nodes = Nodes::start(&["18MiB", "0", "0"]);
+    let nodes = Nodes::start(&["28MiB", "0", "0"]);
     let (journal, admin) = (nodes.journal().await, nodes.client.admin());
     let id = journal.describe().await.unwrap().id;
     let small = admin.status(&nodes.addresses[0]).await.unwrap().node_id;
@@ -109,7 +102,7 @@ async fn a_leader_short_of_space_hands_over_first() {
 /// remain for the checkpoint that frees the disks.
 #[tokio::test]
 async fn a_fast_writer_is_stopped_at_the_low_threshold() {
-    let nodes = Nodes::start(&["20MiB"; 3]);
+    let nodes = Nodes::start(&["30MiB"; 3]);
     let journal = nodes.journal().await;
     let mut written = 0;
     loop {
@@ -128,7 +121,7 @@ async fn a_fast_writer_is_stopped_at_the_low_threshold() {
 /// fit.
 #[tokio::test]
 async fn a_checkpoint_that_does_not_fit_gives_its_space_back() {
-    let nodes = Nodes::start(&["20MiB"]);
+    let nodes = Nodes::start(&["30MiB"]);
     let journal = nodes.journal().await;
     let large = || Entry::new(vec![7; 250 << 10]);
     while journal.append(large()).await.is_ok() {}

@@ -439,8 +439,7 @@ fn config(name: &str, host: Host, members: &[(String, Host)], sizes: Sizes) -> C
     if sizes.disk_bytes < DISK_BYTES {
         // The default thresholds of the space levels exceed the size of a small simulated disk, so give them as
         // percentages of the disk.
-        let thresholds = [("low", 20), ("urgent", 14), ("reserve", 8), ("floor", 2)];
-        flags.extend(thresholds.map(|(level, percent)| format!("--space-{level}={percent}%")));
+        flags.push("--space-low=24%".to_owned());
     }
     let config = Config::load(flags, Default::default());
     let mut config = config.unwrap_or_else(|error| panic!("the simulation's configuration is wrong: {error}"));

@@ -15,15 +15,7 @@ use proto::etcd::{CompactionRequest, DeleteRangeRequest};
 use crate::support::{Client, Deployment, metric_value, wait_until};
 
 /// A disk on which about 13 MiB of entries fit, and 4 MiB of a checkpoint beside them.
-const NODE_FLAGS: [&str; 7] = [
-    "--disk-quota=32MiB",
-    "--segment-size=1MiB",
-    "--entry-max=256KiB",
-    "--space-low=16MiB",
-    "--space-urgent=12MiB",
-    "--space-reserve=8MiB",
-    "--space-floor=4MiB",
-];
+const NODE_FLAGS: [&str; 4] = ["--disk-quota=32MiB", "--segment-size=1MiB", "--entry-max=256KiB", "--space-low=16MiB"];
 
 /// Fills the disk before the journal has a checkpoint, waits until `given_up` attempts have failed, and deletes the
 /// data.

@@ -13,10 +13,9 @@ use crate::metrics::metric_value;
 use crate::support::{append, eventually, skipped};
 
 /// Size of each node's file system.
-const DISK: &str = "96m";
+const DISK: &str = "104m";
 /// A segment size and space thresholds that are small enough for a file system of size `DISK`.
-const FLAGS: [&str; 5] =
-    ["--segment-size=1MiB", "--space-low=24MiB", "--space-urgent=16MiB", "--space-reserve=12MiB", "--space-floor=2MiB"];
+const FLAGS: [&str; 2] = ["--segment-size=1MiB", "--space-low=32MiB"];
 
 #[tokio::test]
 async fn one_full_disk_does_not_stop_appends() {
@@ -169,7 +168,7 @@ impl SmallDisk {
         mounted.is_ok_and(|mounted| mounted.status.success()).then_some(SmallDisk(at))
     }
 
-    /// Fills the disk until about 10 MiB are free, which is below every threshold in `FLAGS` except `--space-floor`.
+    /// Fills the disk until about 10 MiB are free, which is below the threshold `reserve`, and above `floor`.
     pub fn fill(&self) {
         let ballast = std::fs::File::create(self.ballast()).unwrap();
         let free = free_bytes(&self.0);

@@ -11,16 +11,18 @@ use crate::support::{ClusterTest, append, eventually, skipped};
 /// The longest interruption that one bad disk may cause with the default configuration.
 const INTERRUPTION_MAX: Duration = Duration::from_secs(15);
 
-/// Raises the sync time at which a disk counts as degraded. The three nodes share one real disk, which is sometimes
-/// slow by itself. Only the injected delays should trigger the fault handling.
-const TOLERANT: [&str; 1] = ["--disk-degraded=700ms"];
+/// Raises the sync time at which a disk counts as degraded to 300 ms. The three nodes share one real disk, which is
+/// sometimes slow by itself. Only the injected delays should trigger the fault handling.
+const TOLERANT: [&str; 1] = ["--disk-slow=3s"];
+/// A sync time at which a disk counts as slow with `TOLERANT`.
+const SLOW: Duration = Duration::from_millis(3500);
 
 #[tokio::test]
 async fn a_leader_with_a_slow_disk_transfers_leadership() {
     let Some((disks, mut test)) = with_slow_disks(&TOLERANT).await else { return };
     let slow = test.leader().await;
     let begun = Instant::now();
-    disks.slow_down(&test, slow, Duration::from_millis(1500));
+    disks.slow_down(&test, slow, SLOW);
     eventually("leadership has moved", Duration::from_secs(20), async || test.leader().await != slow).await;
     println!("    leadership moved after {:?}", begun.elapsed());
     let moved = Instant::now();
@@ -56,8 +58,8 @@ async fn a_slow_leader_transfers_once_another_node_has_recovered() {
     let others = (0..3).filter(|number| *number != slow);
     others.clone().for_each(|number| disks.slow_down(&test, number, Duration::from_millis(800)));
     sleep(Duration::from_secs(3)).await;
-    disks.slow_down(&test, slow, Duration::from_millis(1500));
-    sleep(Duration::from_secs(4)).await;
+    disks.slow_down(&test, slow, SLOW);
+    sleep(Duration::from_secs(6)).await;
     assert_eq!(test.leader().await, slow, "leadership moved to another slow node");
     others.for_each(|number| disks.speed_up(&test, number));
     eventually("leadership has moved", Duration::from_secs(30), async || test.leader().await != slow).await;
@@ -65,12 +67,9 @@ async fn a_slow_leader_transfers_once_another_node_has_recovered() {
     test.end().await;
 }
 
-/// Lower thresholds: a disk is slow after one second, and failed after three.
-const STRICT: [&str; 3] = ["--disk-degraded=300ms", "--disk-slow=1s", "--disk-failed=3s"];
-
 #[tokio::test]
 async fn a_node_with_a_hung_disk_exits() {
-    let Some((disks, mut test)) = with_slow_disks(&STRICT).await else { return };
+    let Some((disks, mut test)) = with_slow_disks(&[]).await else { return };
     let hung = test.leader().await;
     let begun = Instant::now();
     disks.slow_down(&test, hung, Duration::from_secs(120));
@@ -84,15 +83,14 @@ async fn a_node_with_a_hung_disk_exits() {
     let gap = history.longest_gap(gone + Duration::from_secs(1), gone + Duration::from_secs(3));
     println!("    longest gap afterwards: {gap:?}");
     assert!(gap < Duration::from_millis(500), "the other nodes do not continue: {gap:?}");
-    // `INTERRUPTION_MAX` holds for the default configuration, in which a disk counts as failed after ten seconds.
-    // `STRICT` lowers that to three, so add the difference of seven seconds.
-    let gap = history.longest_gap(begun, gone + Duration::from_secs(3)) + Duration::from_secs(7);
+    let gap = history.longest_gap(begun, gone + Duration::from_secs(3));
     assert!(gap < INTERRUPTION_MAX, "a leader with a hung disk delays appends for too long: {gap:?}");
 }
 
 #[tokio::test]
 async fn when_all_disks_hang_no_node_exits() {
-    let Some((disks, mut test)) = with_slow_disks(&STRICT).await else { return };
+    // With this flag, a disk counts as failed after three seconds.
+    let Some((disks, mut test)) = with_slow_disks(&["--disk-slow=300ms"]).await else { return };
     // A node exits because of a failed disk only if the nodes with healthy disks form a majority. A delay of eight
     // seconds makes every disk count as failed, and gives each node time to learn that the other disks are slow, too.
     (0..3).for_each(|number| disks.slow_down(&test, number, Duration::from_secs(8)));

@@ -22,7 +22,7 @@ use etcd_server::program;
 use etcd_server::program::{USAGE, adapter_process};
 use etcd_server::supervisor;
 use journal_log::disk::real::RealFs;
-use journal_server::config::{Config, ENTRY_BYTES_CEILING, InitialCluster, SpaceThreshold, SpaceThresholds, Start};
+use journal_server::config::{Config, ENTRY_BYTES_CEILING, InitialCluster, SpaceThreshold, Start};
 use journal_server::process::env::{BoxedIo, Env, Listener, Net};
 use journal_server::process::fatal::{self, ExitReason, Failure, FatalError};
 use journal_server::server::Server;
@@ -171,8 +171,7 @@ fn node_config(settings: &Settings, plan: &NodePlan) -> anyhow::Result<Config> {
     }
     let space = create_dir(&config.data_dir).and_then(|()| store_space::measure(&config.data_dir));
     if space.with_context(|| format!("cannot use {}", config.data_dir.display()))?.total < SMALL_DISK_BYTES {
-        let [low, urgent, reserve, floor] = [10.0, 7.5, 5.0, 1.25].map(SpaceThreshold::Percent);
-        config.space = SpaceThresholds { low, urgent, reserve, floor };
+        config.space_low = SpaceThreshold::Percent(10.0);
     }
     Ok(config)
 }

@@ -51,7 +51,8 @@ pub struct Config {
     pub rules: Option<PathBuf>,
     pub log: Log,
     pub limits: Limits,
-    pub space: SpaceThresholds,
+    /// The free disk space below which ordinary entries are refused. The lower thresholds are shares of it.
+    pub space_low: SpaceThreshold,
     /// Bytes that the data directory may hold. `None` means the whole file system.
     pub disk_quota: Option<u64>,
     pub slow_disk: SlowDisk,
@@ -114,16 +115,6 @@ impl Limits {
     }
 }
 
-/// The amounts of free disk space at which the space level changes. Below each threshold, more kinds of writes are
-/// refused. The order is `low > urgent > reserve > floor`.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub struct SpaceThresholds {
-    pub low: SpaceThreshold,
-    pub urgent: SpaceThreshold,
-    pub reserve: SpaceThreshold,
-    pub floor: SpaceThreshold,
-}
-
 /// Thresholds for the disk's latency, which is the time that one write takes to reach the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SlowDisk {
@@ -134,6 +125,13 @@ pub struct SlowDisk {
     /// From this latency on, the node exits, but only if enough other nodes have healthy disks to form a majority
     /// without it.
     pub failed: Duration,
+}
+
+impl SlowDisk {
+    /// A disk is degraded at a tenth of `slow`, and has failed at ten times `slow`.
+    fn around(slow: Duration) -> SlowDisk {
+        SlowDisk { degraded: slow / 10, slow, failed: slow.saturating_mul(10) }
+    }
 }
 
 /// The scrubber reads old segments in the background, so that damage is found while other nodes still have the entries.
@@ -181,17 +179,8 @@ fn build(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> Result
         segment_bytes: given.get("segment-size", values::size).unwrap_or_default(),
         ring_bytes: given.get("ring-size", values::size).unwrap_or_default(),
     };
-    let space = SpaceThresholds {
-        low: given.get("space-low", values::threshold).unwrap_or_default(),
-        urgent: given.get("space-urgent", values::threshold).unwrap_or_default(),
-        reserve: given.get("space-reserve", values::threshold).unwrap_or_default(),
-        floor: given.get("space-floor", values::threshold).unwrap_or_default(),
-    };
-    let slow_disk = SlowDisk {
-        degraded: given.get("disk-degraded", values::duration).unwrap_or_default(),
-        slow: given.get("disk-slow", values::duration).unwrap_or_default(),
-        failed: given.get("disk-failed", values::duration).unwrap_or_default(),
-    };
+    let space_low = given.get("space-low", values::threshold).unwrap_or_default();
+    let slow_disk = SlowDisk::around(given.get("disk-slow", values::duration).unwrap_or_default());
     let scrub = Scrub {
         bytes_per_second: given.get("scrub-rate", values::size).unwrap_or_default(),
         every: given.get("scrub-interval", values::duration).unwrap_or_default(),
@@ -205,7 +194,6 @@ fn build(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> Result
     // Compare the values with each other only if all of them could be parsed.
     if given.problems.is_empty() {
         check_limits(&limits, &mut given.problems);
-        check_thresholds(&space, &mut given.problems);
         check_times(&slow_disk, &raft, reload, &mut given.problems);
     }
 
@@ -241,7 +229,7 @@ fn build(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> Result
         start,
         tls,
         limits,
-        space,
+        space_low,
         slow_disk,
         scrub,
         raft,
@@ -383,27 +371,9 @@ fn check_limits(limits: &Limits, problems: &mut Vec<String>) {
     }
 }
 
-/// Checks the order of the thresholds. A percentage cannot be compared with bytes until the disk size is known, so such
-/// a pair passes here. Once the size is known, the node checks the order again, with [`SpaceThreshold::bytes_of`].
-fn check_thresholds(thresholds: &SpaceThresholds, problems: &mut Vec<String>) {
-    let names = ["space-low", "space-urgent", "space-reserve", "space-floor"];
-    let list = [thresholds.low, thresholds.urgent, thresholds.reserve, thresholds.floor];
-    for i in 0..3 {
-        if list[i].surely_at_most(list[i + 1]) {
-            problems.push(format!(
-                "{} ({}) must be above {} ({}): the order is space-low > space-urgent > space-reserve > space-floor",
-                names[i],
-                list[i],
-                names[i + 1],
-                list[i + 1]
-            ));
-        }
-    }
-}
-
 fn check_times(disk: &SlowDisk, raft: &Raft, reload: Duration, problems: &mut Vec<String>) {
-    if !(disk.degraded < disk.slow && disk.slow < disk.failed) {
-        problems.push("the limits must be in this order: disk-degraded < disk-slow < disk-failed".into());
+    if disk.slow.is_zero() {
+        problems.push("disk-slow: it must be above zero".into());
     }
     if raft.heartbeat.is_zero() || !raft.heartbeat.as_micros().is_multiple_of(TICK.as_micros()) {
         let tick = TICK.as_millis();
@@ -530,9 +500,8 @@ mod tests {
             (&["--inflight-max", "1MiB"], "inflight-max: it must hold at least one entry"),
             (&["--ring-size", "1KiB"], "ring-size: it must hold at least one entry"),
             (&["--segment-size", "5MiB"], "segment-size: it must lie between twice entry-max and 4GiB"),
-            (&["--space-low", "1MiB"], "space-low (1MiB) must be above space-urgent"),
             (&["--space-low", "110%"], "space-low: `110%` (flag --space-low): write bytes"),
-            (&["--disk-slow", "50ms"], "disk-degraded < disk-slow < disk-failed"),
+            (&["--disk-slow", "0s"], "disk-slow: it must be above zero"),
             (&["--heartbeat", "150ms"], "heartbeat: it must be a multiple of 200ms"),
             (&["--heartbeat", "400ms"], "election-min: it must be at least twice heartbeat"),
             (&["--election-max", "600ms"], "election-max: it must be at least 200ms above election-min"),

@@ -27,16 +27,6 @@ impl SpaceThreshold {
             SpaceThreshold::Percent(percent) => (total as f64 * percent / 100.0) as u64,
         }
     }
-
-    /// Whether this threshold is at or below the other, whatever the size of the disk. False if one is in bytes and the
-    /// other is a percentage.
-    pub fn surely_at_most(self, other: SpaceThreshold) -> bool {
-        match (self, other) {
-            (SpaceThreshold::Bytes(a), SpaceThreshold::Bytes(b)) => a <= b,
-            (SpaceThreshold::Percent(a), SpaceThreshold::Percent(b)) => a <= b,
-            _ => false,
-        }
-    }
 }
 
 impl fmt::Display for SpaceThreshold {

@@ -96,7 +96,8 @@ impl Disk {
     pub fn open(fs: Arc<dyn Fs>, config: &Config) -> Result<Disk, DiskError> {
         let dir = config.data_dir.clone();
         let space = fs.space(&dir).map_err(|error| DiskError::Unreadable(dir.clone(), error))?;
-        let thresholds = SpaceThresholds::of(&config.space, space.total_bytes).map_err(DiskError::SpaceThresholds)?;
+        let thresholds =
+            SpaceThresholds::of(config.space_low, space.total_bytes).map_err(DiskError::SpaceThresholds)?;
         let disk = Disk(Arc::new(Inner {
             fs,
             dir,

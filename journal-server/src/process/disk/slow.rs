@@ -2,9 +2,9 @@
 //!
 //! | A sync takes, by default | Health | Reaction |
 //! |---|---|---|
-//! | 100 ms (`disk-degraded`) | degraded | The node logs and reports it. |
+//! | 100 ms (a tenth of `disk-slow`) | degraded | The node logs and reports it. |
 //! | 1 s (`disk-slow`) | slow | The node transfers its leaderships to healthier nodes, at most once a minute. |
-//! | 10 s (`disk-failed`), and has not returned | failed | The node exits with code 5. |
+//! | 10 s (ten times `disk-slow`), and has not returned | failed | The node exits with code 5. |
 //!
 //! This file only decides. `Disk::watch_health` logs and exits, and the task in `node/` that exchanges health reports
 //! with the peers transfers the leaderships.

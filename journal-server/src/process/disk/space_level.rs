@@ -7,7 +7,7 @@
 
 use std::fmt;
 
-use crate::config;
+use crate::config::SpaceThreshold;
 
 /// The free disk space, as a level that decides which writes are admitted. Each level also refuses all writes that the
 /// levels before it refuse.
@@ -84,36 +84,20 @@ pub struct SpaceThresholds {
 }
 
 impl SpaceThresholds {
-    /// Computes the configured thresholds for a disk of this size, or returns why they are invalid for it.
-    pub fn of(thresholds: &config::SpaceThresholds, total_bytes: u64) -> Result<SpaceThresholds, String> {
-        let list = [
-            ("space-low", thresholds.low),
-            ("space-urgent", thresholds.urgent),
-            ("space-reserve", thresholds.reserve),
-            ("space-floor", thresholds.floor),
-        ];
-        let bytes = list.map(|(_, threshold)| threshold.bytes_of(total_bytes));
-        for i in 0..3 {
-            if bytes[i] <= bytes[i + 1] {
-                return Err(format!(
-                    "{} ({}, {} bytes here) must be above {} ({}, {} bytes here)",
-                    list[i].0,
-                    list[i].1,
-                    bytes[i],
-                    list[i + 1].0,
-                    list[i + 1].1,
-                    bytes[i + 1]
-                ));
-            }
-        }
-        if bytes[0] >= total_bytes {
+    /// Derives the thresholds for a disk of this size from `space-low`, or returns why that is invalid for the disk.
+    pub fn of(space_low: SpaceThreshold, total_bytes: u64) -> Result<SpaceThresholds, String> {
+        let low = space_low.bytes_of(total_bytes);
+        if low >= total_bytes {
             return Err(format!(
-                "space-low ({}) is more than the whole disk has ({total_bytes} bytes): nothing would ever be admitted; \
-                 lower the thresholds or give the journal a larger disk",
-                list[0].1
+                "space-low ({space_low}) is more than the whole disk has ({total_bytes} bytes): nothing would ever be \
+                 admitted; lower it or give the journal a larger disk"
             ));
         }
-        Ok(SpaceThresholds { bytes })
+        let eighth = low / 8;
+        if eighth == 0 {
+            return Err(format!("space-low ({space_low}) keeps no space free for votes: raise it"));
+        }
+        Ok(SpaceThresholds { bytes: [low, 6 * eighth, 4 * eighth, eighth] })
     }
 
     /// The `low` threshold, which is the highest.
@@ -150,13 +134,18 @@ fn margin(threshold: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use config::SpaceThreshold::{Bytes, Percent};
+    use SpaceThreshold::{Bytes, Percent};
     use proptest::prelude::*;
 
     fn thresholds() -> SpaceThresholds {
-        let thresholds =
-            config::SpaceThresholds { low: Bytes(1000), urgent: Bytes(700), reserve: Bytes(500), floor: Bytes(100) };
-        SpaceThresholds::of(&thresholds, 10_000).unwrap()
+        SpaceThresholds::of(Bytes(1000), 10_000).unwrap()
+    }
+
+    #[test]
+    fn the_lower_thresholds_are_shares_of_the_highest() {
+        let mebibytes = |low| SpaceThresholds::of(low, 8000 << 20).unwrap().bytes.map(|bytes| bytes >> 20);
+        assert_eq!(mebibytes(Bytes(1 << 30)), [1024, 768, 512, 128]);
+        assert_eq!(mebibytes(Percent(10.0)), [800, 600, 400, 100]);
     }
 
     #[test]
@@ -167,13 +156,13 @@ mod tests {
             (1050, SpaceLevel::Low, SpaceLevel::Low),
             (1099, SpaceLevel::Low, SpaceLevel::Low),
             (1100, SpaceLevel::Low, SpaceLevel::Ok),
-            (699, SpaceLevel::Low, SpaceLevel::Urgent),
+            (749, SpaceLevel::Low, SpaceLevel::Urgent),
             (0, SpaceLevel::Ok, SpaceLevel::Floor),
             // The level can improve by several steps at once, but only as far as the margins allow.
-            (720, SpaceLevel::Floor, SpaceLevel::Urgent),
-            (770, SpaceLevel::Floor, SpaceLevel::Low),
+            (800, SpaceLevel::Floor, SpaceLevel::Urgent),
+            (825, SpaceLevel::Floor, SpaceLevel::Low),
             (5000, SpaceLevel::Floor, SpaceLevel::Ok),
-            (105, SpaceLevel::Floor, SpaceLevel::Floor),
+            (130, SpaceLevel::Floor, SpaceLevel::Floor),
         ];
         for (free, before, expected) in table {
             assert_eq!(thresholds().evaluate(free, 0, before), expected, "{free} bytes after {before}");
@@ -187,8 +176,8 @@ mod tests {
             (2999, SpaceLevel::Ok, SpaceLevel::Low),
             (3299, SpaceLevel::Low, SpaceLevel::Low),
             (3300, SpaceLevel::Low, SpaceLevel::Ok),
-            (700, SpaceLevel::Ok, SpaceLevel::Low),
-            (699, SpaceLevel::Ok, SpaceLevel::Urgent),
+            (750, SpaceLevel::Ok, SpaceLevel::Low),
+            (749, SpaceLevel::Ok, SpaceLevel::Urgent),
         ];
         for (free, before, expected) in table {
             assert_eq!(thresholds().evaluate(free, 2000, before), expected, "{free} bytes after {before}");
@@ -233,14 +222,9 @@ mod tests {
 
     #[test]
     fn impossible_thresholds_are_refused_with_their_numbers() {
-        let mixed =
-            config::SpaceThresholds { low: Percent(1.0), urgent: Bytes(500), reserve: Bytes(100), floor: Bytes(10) };
-        assert!(SpaceThresholds::of(&mixed, 100_000).is_ok());
-        let error = SpaceThresholds::of(&mixed, 10_000).unwrap_err();
-        assert!(error.contains("space-low (1%, 100 bytes here) must be above space-urgent"), "{error}");
-        let large =
-            config::SpaceThresholds { low: Bytes(1 << 30), urgent: Bytes(3), reserve: Bytes(2), floor: Bytes(1) };
-        let error = SpaceThresholds::of(&large, 1 << 20).unwrap_err();
+        let error = SpaceThresholds::of(Percent(0.0), 10_000).unwrap_err();
+        assert!(error.contains("space-low (0%) keeps no space free"), "{error}");
+        let error = SpaceThresholds::of(Bytes(1 << 30), 1 << 20).unwrap_err();
         assert!(error.contains("more than the whole disk has"), "{error}");
     }
 
