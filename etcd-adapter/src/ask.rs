@@ -1,6 +1,6 @@
 //! `etcd-adapter hash`, and how commands fetch the pages of running adapters.
 //!
-//! With `--ca-file`, all addresses are contacted over TLS. An address may also be a URL; an `https` URL is never
+//! With `--cacert`, all addresses are contacted over TLS. An address may also be a URL; an `https` URL is never
 //! contacted in plain text.
 
 use std::path::PathBuf;
@@ -27,52 +27,51 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// Limit on the size of a page, in bytes, in case another kind of server answers.
 const PAGE_BYTES_MAX: usize = 256 << 20;
 
-/// The TLS files for calls to adapters.
+/// The TLS files for calls to adapters. The flags are spelled as in `etcdctl`.
 #[derive(Args)]
 pub struct Certificates {
     /// Use TLS, and verify the adapters' certificates with these CA certificates
     #[arg(long, value_name = "FILE")]
-    ca_file: Option<PathBuf>,
+    cacert: Option<PathBuf>,
     /// The client certificate to present
-    #[arg(long, value_name = "FILE", requires = "key_file", requires = "ca_file")]
-    cert_file: Option<PathBuf>,
-    /// The private key of --cert-file
-    #[arg(long, value_name = "FILE", requires = "cert_file")]
-    key_file: Option<PathBuf>,
+    #[arg(long, value_name = "FILE", requires = "key", requires = "cacert")]
+    cert: Option<PathBuf>,
+    /// The private key of --cert
+    #[arg(long, value_name = "FILE", requires = "cert")]
+    key: Option<PathBuf>,
 }
 
 #[derive(Args)]
 #[command(after_help = "\
 Examples:
-  etcd-adapter hash --endpoints 10.0.0.11:2381,10.0.0.12:2381
-  etcd-adapter hash --ca-file ca.crt --cert-file client.crt --key-file client.key")]
+  etcd-adapter hash --metrics-endpoints 10.0.0.11:2381,10.0.0.12:2381
+  etcd-adapter hash --cacert ca.crt --cert client.crt --key client.key")]
 pub struct HashArgs {
     /// Metrics addresses of adapters (their --listen-metrics-urls)
     #[arg(long, value_name = "HOST:PORT,..", value_delimiter = ',', default_value = "127.0.0.1:2381")]
-    endpoints: Vec<String>,
+    metrics_endpoints: Vec<String>,
     #[command(flatten)]
     certificates: Certificates,
 }
 
 /// Prints the state hashes of adapters, one per line. Adapters at equal positions have equal hashes.
-pub async fn hash(HashArgs { endpoints, certificates }: HashArgs) -> anyhow::Result<()> {
+pub async fn hash(HashArgs { metrics_endpoints, certificates }: HashArgs) -> anyhow::Result<()> {
     let ask = async |address: &str| certificates.page(address, "/adapter/hash", None).await;
-    each(&endpoints, ask, |address, page| println!("{address} {page}")).await
+    each(&metrics_endpoints, ask, |address, page| println!("{address} {page}")).await
 }
 
 impl Certificates {
     fn tls(&self) -> Option<Tls> {
-        let identity = self.cert_file.clone().zip(self.key_file.clone()).map(|(cert, key)| Identity { cert, key });
-        self.ca_file.clone().map(|ca| Tls { ca, identity, server_name: None })
+        let identity = self.cert.clone().zip(self.key.clone()).map(|(cert, key)| Identity { cert, key });
+        self.cacert.clone().map(|ca| Tls { ca, identity, server_name: None })
     }
 
     /// Returns an address without its scheme, and the TLS settings for it.
     pub fn address<'a>(&self, address: &'a str) -> anyhow::Result<(&'a str, Option<Tls>)> {
         Ok(match (address.strip_prefix("https://"), address.strip_prefix("http://")) {
-            (Some(bare), _) => (
-                bare,
-                Some(self.tls().context("an https address needs --ca-file to verify the adapter's certificate")?),
-            ),
+            (Some(bare), _) => {
+                (bare, Some(self.tls().context("an https address needs --cacert to verify the adapter's certificate")?))
+            }
             (_, Some(bare)) => (bare, None),
             (None, None) => (address, self.tls()),
         })

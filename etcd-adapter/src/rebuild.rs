@@ -34,7 +34,7 @@ else running. Nothing is deleted, and an interrupted rebuild can be run again.
 
 Examples:
   etcd-adapter rebuild --journal-endpoints 10.0.0.1:7400 --fence true \\
-    --adapters 10.0.0.11:2379,10.0.0.12:2379
+    --endpoints 10.0.0.11:2379,10.0.0.12:2379
   etcd-adapter rebuild --journal-endpoints 10.0.0.1:7400 --fence /usr/local/bin/is-gone \\
     --archive s3://backup/prod"
 )]
@@ -58,7 +58,7 @@ pub struct Flags {
     fence: Option<String>,
     /// Client addresses of adapters. Others are found in the member list
     #[arg(long, value_name = "HOST:PORT,..", value_delimiter = ',')]
-    adapters: Vec<String>,
+    endpoints: Vec<String>,
     /// How long a majority of the nodes must answer without their data before anything is changed
     #[arg(long, value_name = "TIME", default_value = "2m", value_parser = duration)]
     wait: Duration,
@@ -103,16 +103,16 @@ impl Flags {
         work: Work,
         is_archiver: bool,
     ) -> anyhow::Result<Rebuilder> {
-        let Flags { fence, adapters, wait, max_loss, access } = self;
+        let Flags { fence, endpoints, wait, max_loss, access } = self;
         let mut addresses = Vec::new();
-        for adapter in &adapters {
+        for adapter in &endpoints {
             let address = address_of(adapter);
-            check_address(address).map_err(|error| LoadError::Invalid(vec![format!("--adapters: {error}")]))?;
-            // Refuses an https URL without --ca-file.
+            check_address(address).map_err(|error| LoadError::Invalid(vec![format!("--endpoints: {error}")]))?;
+            // Refuses an https URL without --cacert.
             access.certificates.address(adapter)?;
             addresses.push(address.to_owned());
         }
-        // An address without a scheme gets TLS if there is a --ca-file. So no member list can make this program send
+        // An address without a scheme gets TLS if there is a --cacert. So no member list can make this program send
         // the password in plain text.
         let (_, dialer) = access.dialer("")?;
         let site = Rc::new(Machine { fence, work, is_archiver });

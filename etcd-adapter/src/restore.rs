@@ -39,7 +39,7 @@ Examples:
   etcd-adapter restore --from http://10.0.0.11:2379,http://10.0.0.12:2379 --replace \\
     --journal-endpoints 10.0.0.1:7400
   etcd-adapter restore --from /run/etcd-adapter --file rescue.db
-  etcd-adapter restore --from journal:kubernetes --from-endpoints 10.0.0.1:7400 \\
+  etcd-adapter restore --from journal:kubernetes --from-journal-endpoints 10.0.0.1:7400 \\
     --journal copy --journal-endpoints 10.0.1.1:7400"
 )]
 pub struct Args {
@@ -58,7 +58,7 @@ pub struct Args {
     dry_run: bool,
     /// Nodes of the journal in `--from journal:NAME`, if it is in another cluster [default: --journal-endpoints]
     #[arg(long, value_name = "HOST:PORT,..", value_delimiter = ',', conflicts_with = "file")]
-    from_endpoints: Vec<String>,
+    from_journal_endpoints: Vec<String>,
     /// etcd's WAL directory, if the source is etcd's data directory [default: PLACE/member/wal]
     #[arg(long, value_name = "DIR")]
     wal_dir: Option<PathBuf>,
@@ -165,7 +165,10 @@ impl Args {
             }
         };
         let usage = |problem: &str| LoadError::Invalid(vec![problem.into()]);
-        ensure!(is_journal || self.from_endpoints.is_empty(), usage("--from-endpoints needs --from journal:NAME"));
+        ensure!(
+            is_journal || self.from_journal_endpoints.is_empty(),
+            usage("--from-journal-endpoints needs --from journal:NAME")
+        );
         ensure!(
             kind == Kind::Entries || self.when == When::default(),
             usage("--at and --timeline need an archive or a journal as the source")
@@ -203,8 +206,8 @@ impl Args {
     async fn replay(&self, work: &Path) -> anyhow::Result<Content> {
         let nodes = || {
             let mut nodes = self.journal.journal()?;
-            if !self.from_endpoints.is_empty() {
-                nodes.endpoints.clone_from(&self.from_endpoints);
+            if !self.from_journal_endpoints.is_empty() {
+                nodes.endpoints.clone_from(&self.from_journal_endpoints);
             }
             anyhow::Ok(nodes)
         };

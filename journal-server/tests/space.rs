@@ -74,7 +74,7 @@ async fn a_node_started_short_of_space_reports_it() {
     };
     assert!(status.troubles.iter().any(|trouble| trouble.starts_with("disk-low: ")), "{:?}", status.troubles);
     let mut check = Command::new(env!("CARGO_BIN_EXE_journal"));
-    check.args(["--endpoints", &nodes.addresses[0], "status", "--check"]).stdout(Stdio::null());
+    check.args(["--journal-endpoints", &nodes.addresses[0], "status", "--check"]).stdout(Stdio::null());
     assert_eq!(check.status().unwrap().code(), Some(1));
 }
 

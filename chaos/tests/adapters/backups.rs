@@ -156,7 +156,7 @@ async fn a_running_journal_is_restored_into_another_cluster() {
     let (old, mut new) = tokio::join!(Deployment::on_a_journal(1), Deployment::on_a_journal(0));
     let revision = old.client(0).put("key", "kept").await.unwrap();
     let [from, to] = [&old, &new].map(|deployment| deployment.cluster.as_ref().unwrap().endpoints().join(","));
-    let endpoints = [format!("--from-endpoints={from}"), format!("--journal-endpoints={to}")];
+    let endpoints = [format!("--from-journal-endpoints={from}"), format!("--journal-endpoints={to}")];
     run(&["restore", "--from=journal:kubernetes", "--journal=restored"], &endpoints).unwrap();
     old.stop().await;
 

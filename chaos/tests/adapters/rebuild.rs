@@ -134,7 +134,7 @@ async fn adapters_alone_are_enough_and_a_late_one_keeps_its_writes() {
     site.lose_disks(&[0, 1, 2]);
     site.rebuild(&["--fence=true"]).fails_with("has a copy of `kubernetes`").await;
     site.adapter(1).start().unwrap();
-    let no_adapter = format!("--adapters={}", site.node(0).endpoint());
+    let no_adapter = format!("--endpoints={}", site.node(0).endpoint());
     site.rebuild(&["--fence=true", &no_adapter]).fails_with("refuses").await;
 
     let printed = site.rebuild(&["--fence=true"]).succeeds().await;
@@ -160,7 +160,7 @@ async fn an_adapter_that_has_started_after_the_end_of_all_other_copies_is_found(
     site.node(2).start().unwrap();
     site.adapter(1).start().unwrap();
 
-    let only_the_second = format!("--adapters={}", site.adapter(1).endpoint());
+    let only_the_second = format!("--endpoints={}", site.adapter(1).endpoint());
     let output = site.command(&["rebuild", "--fence=true", "--wait=15s", &only_the_second]).output().unwrap();
     assert!(String::from_utf8_lossy(&output.stdout).contains("from the adapter a1"), "{output:?}");
     serves(site.adapter(1), &["early", "late"]).await;
@@ -331,7 +331,7 @@ impl Site {
     /// Starts a command with all adapters' addresses, and with a short wait unless it has its own.
     fn spawn(&self, args: &[&str]) -> Running {
         let mut command = self.command(args);
-        command.args(self.deployment.adapters.iter().map(|adapter| format!("--adapters={}", adapter.endpoint())));
+        command.args(self.deployment.adapters.iter().map(|adapter| format!("--endpoints={}", adapter.endpoint())));
         command.args((!args.iter().any(|arg| arg.starts_with("--wait"))).then_some("--wait=500ms"));
         let log = tempfile::NamedTempFile::new().unwrap();
         Running { process: Process::spawn(command, log.path()).unwrap(), log }

@@ -291,7 +291,8 @@ async fn the_commands_refuse_a_level_that_the_release_lacks() {
     let deployment = Deployment::on_a_journal(1).await;
     let nodes = deployment.cluster.as_ref().unwrap().endpoints().join(",");
     let adapter = deployment.adapters[0].endpoint();
-    let places = [("journal", format!("--endpoints={nodes}")), ("etcd-adapter", format!("--endpoint={adapter}"))];
+    let places =
+        [("journal", format!("--journal-endpoints={nodes}")), ("etcd-adapter", format!("--endpoints={adapter}"))];
     for (program, place) in places {
         for (level, succeeds, says) in [("2", false, "supports only level 1"), ("1", true, "level 1 is in force")] {
             let mut command = Command::new(sibling_program(program).unwrap());

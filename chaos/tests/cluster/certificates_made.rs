@@ -42,7 +42,10 @@ async fn the_files_run_a_cluster_with_rules_and_are_renewed() {
     journal(dir, &format!("certificates pki --valid-for 1d {holders}")).unwrap();
     let flags = |holder: &str| {
         let folder = pki.join(holder);
-        format!("--ca-file={0}/ca.crt --cert-file={0}/tls.crt --key-file={0}/tls.key", folder.display())
+        format!(
+            "--journal-ca-file={0}/ca.crt --journal-cert-file={0}/tls.crt --journal-key-file={0}/tls.key",
+            folder.display()
+        )
     };
     for node in cluster.nodes() {
         let rules = format!("--tls-peer-names=journal:node:* --rules={}/rules.toml", pki.display());
@@ -52,7 +55,7 @@ async fn the_files_run_a_cluster_with_rules_and_are_renewed() {
     cluster.wait_ready().await.unwrap();
     let endpoints = cluster.endpoints().join(",");
     let call = |holder: &str, command: &str| {
-        journal(dir, &format!("--endpoints={endpoints} --timeout=60s {} {command}", flags(holder)))
+        journal(dir, &format!("--journal-endpoints={endpoints} --timeout=60s {} {command}", flags(holder)))
     };
 
     call("admin", "create kubernetes").unwrap();

@@ -185,10 +185,10 @@ async fn a_missing_client_certificate_is_suggested_as_the_reason() {
     let cluster = Cluster::start(Options { tls: true, ..Options::default() }).await.unwrap();
     let tool = Tool { endpoints: cluster.endpoints().join(",") };
     let ca = cluster.certificate_files("operator").unwrap().ca.display().to_string();
-    let refused = tool.run(&["--timeout", "1s", "--ca-file", &ca, "list"], "");
+    let refused = tool.run(&["--timeout", "1s", "--journal-ca-file", &ca, "list"], "");
     let error = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert_eq!(refused.status.code(), Some(3), "{error}");
-    assert!(error.contains("--cert-file"), "{error}");
+    assert!(error.contains("--journal-cert-file"), "{error}");
 }
 
 #[tokio::test]

@@ -79,7 +79,7 @@ impl World {
         command.arg(format!("--initial-cluster=n={node}")).arg("--data-dir").arg(dir.path().join("node"));
         let process = Process(command.spawn().unwrap());
         let mut list = Command::new(program().with_file_name("journal"));
-        list.args(["--endpoints", &node, "list"]);
+        list.env("JOURNAL_ENDPOINTS", &node).arg("list");
         let started = async {
             while !list.output().unwrap().status.success() {
                 sleep(Duration::from_millis(50)).await;

@@ -98,9 +98,9 @@ env:
 {{- $ := first . -}}
 - --endpoints={{ include "journal.domain" . }}:2379
 {{- if $.Values.tls.clients }}
-- --ca-file=/client/ca.crt
-- --cert-file=/client/tls.crt
-- --key-file=/client/tls.key
+- --cacert=/client/ca.crt
+- --cert=/client/tls.crt
+- --key=/client/tls.key
 {{- end }}
 {{- end }}
 

@@ -134,7 +134,7 @@ fn lost_voters(survey: &Survey, cluster_id: &str) -> Result<Vec<NamedNode>, Stri
 fn check_adapters(survey: &Survey) -> Result<(), Blocked> {
     for (_, address) in survey.silent() {
         if let Some(Err(Unheard::Refuses(why))) = survey.adapters.get(&address) {
-            let why = format!("the adapter at {address} refuses: {why}. Check --ca-file, --cert-file and --user");
+            let why = format!("the adapter at {address} refuses: {why}. Check --cacert, --cert and --user");
             return Err(Cause::AdapterRefuses.because(why));
         }
     }

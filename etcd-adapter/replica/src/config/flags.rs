@@ -384,7 +384,7 @@ pub fn with_two_dashes(arg: OsString) -> OsString {
     }
 }
 
-/// Whether the tool `journal` has this flag too, without the prefix. Both programs then read the same variable.
+/// Whether the tool `journal` has this flag too. Both programs then read the same variable.
 fn is_shared(name: &str) -> bool {
     name.starts_with("journal-")
 }

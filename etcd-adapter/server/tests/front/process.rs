@@ -26,7 +26,7 @@ fn program() -> std::path::PathBuf {
 }
 
 async fn hash(args: Vec<String>) -> Output {
-    let run = move || Command::new(program()).args(["hash", "--endpoints"]).args(args).output().unwrap();
+    let run = move || Command::new(program()).args(["hash", "--metrics-endpoints"]).args(args).output().unwrap();
     tokio::task::spawn_blocking(run).await.unwrap()
 }
 
@@ -54,17 +54,17 @@ async fn hashes_are_read_with_and_without_certificates() {
     let adapter = start_secured(&authority, &["--client-cert-auth", "--listen-metrics-urls=https://127.0.0.1:0"]).await;
     let tls_address = adapter.metrics_addresses[0].clone();
     let flag = |name: &str, file: &str| [format!("--{name}"), authority.path(file).display().to_string()];
-    let cert_flags = [flag("cert-file", "client.pem"), flag("key-file", "client.key")].concat();
-    let with_ca = [vec![tls_address.clone()], flag("ca-file", "ca.pem").into()].concat();
+    let cert_flags = [flag("cert", "client.pem"), flag("key", "client.key")].concat();
+    let with_ca = [vec![tls_address.clone()], flag("cacert", "ca.pem").into()].concat();
     let page = printed_page(&hash([with_ca.clone(), cert_flags.clone()].concat()).await).unwrap();
     assert!(page.contains("\"hash\":"), "{page}");
 
     assert_eq!(printed_page(&hash(with_ca).await), None, "the adapter requires a client certificate");
     assert_eq!(printed_page(&hash(vec![tls_address.clone()]).await), None, "the adapter requires TLS");
     let unknown = hash(vec![format!("https://{tls_address}")]).await;
-    assert!(!unknown.status.success() && String::from_utf8_lossy(&unknown.stderr).contains("--ca-file"));
+    assert!(!unknown.status.success() && String::from_utf8_lossy(&unknown.stderr).contains("--cacert"));
     let without_ca = hash([vec![tls_address], cert_flags].concat()).await;
-    assert_eq!(without_ca.status.code(), Some(2), "--cert-file without --ca-file is a usage error");
+    assert_eq!(without_ca.status.code(), Some(2), "--cert without --cacert is a usage error");
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! The connection flags, which all commands share.
+//! The connection flags, which all commands share. `etcd-adapter` reaches nodes with the same flags.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ const DEFAULT_ENDPOINT: &str = "127.0.0.1:7400";
 pub struct Connection {
     /// Addresses of some of the nodes; the others are found through them
     #[arg(
-        long,
+        long = "journal-endpoints",
         global = true,
         env = "JOURNAL_ENDPOINTS",
         value_name = "HOST:PORT,...",
@@ -31,19 +31,20 @@ pub struct Connection {
     )]
     endpoints: Vec<String>,
     /// Certificates of the authorities that issued the nodes' certificates (PEM); enables TLS
-    #[arg(long, global = true, env = "JOURNAL_CA_FILE", value_name = "FILE")]
+    #[arg(long = "journal-ca-file", global = true, env = "JOURNAL_CA_FILE", value_name = "FILE")]
     ca_file: Option<PathBuf>,
     /// Client certificate chain (PEM)
-    #[arg(long, global = true, env = "JOURNAL_CERT_FILE", value_name = "FILE")]
+    #[arg(long = "journal-cert-file", global = true, env = "JOURNAL_CERT_FILE", value_name = "FILE")]
     cert_file: Option<PathBuf>,
     /// Private key of the client certificate (PEM)
-    #[arg(long, global = true, env = "JOURNAL_KEY_FILE", value_name = "FILE")]
+    #[arg(long = "journal-key-file", global = true, env = "JOURNAL_KEY_FILE", value_name = "FILE")]
     key_file: Option<PathBuf>,
     /// Name in the nodes' certificates, if it is not the host of the address
-    #[arg(long, global = true, env = "JOURNAL_SERVER_NAME", value_name = "NAME")]
+    #[arg(long = "journal-server-name", global = true, env = "JOURNAL_SERVER_NAME", value_name = "NAME")]
     server_name: Option<String>,
     /// Allow connections to other machines without TLS
-    #[arg(long, global = true, env = "JOURNAL_ALLOW_PLAINTEXT", value_parser = FalseyValueParser::new())]
+    #[arg(long = "journal-allow-plaintext", global = true, env = "JOURNAL_ALLOW_PLAINTEXT")]
+    #[arg(value_parser = FalseyValueParser::new())]
     allow_plaintext: bool,
     /// How long to wait for a leader, or for nodes that do not answer
     #[arg(long, global = true, env = "JOURNAL_TIMEOUT", value_name = "TIME", default_value = "5s")]
@@ -62,7 +63,7 @@ impl Connection {
         let connector = TcpConnector::new(self.tls()?, self.allow_plaintext).context("cannot set up TLS")?;
         let endpoints = self.endpoints.iter().map(|endpoint| endpoint.trim());
         let cluster = Cluster::new(endpoints, Arc::new(connector), settings);
-        Ok(cluster.map_err(|error| Usage(format!("--endpoints: {error}")))?)
+        Ok(cluster.map_err(|error| Usage(format!("--journal-endpoints: {error}")))?)
     }
 
     pub fn admin(&self) -> anyhow::Result<Admin> {
@@ -82,9 +83,11 @@ impl Connection {
         match (&self.ca_file, &self.cert_file) {
             (Some(_), None) => Some(
                 "nodes with TLS may require a client certificate, and none was given: \
-                 use --cert-file and --key-file",
+                 use --journal-cert-file and --journal-key-file",
             ),
-            (None, None) => Some("if the nodes use TLS, use --ca-file, --cert-file and --key-file"),
+            (None, None) => {
+                Some("if the nodes use TLS, use --journal-ca-file, --journal-cert-file and --journal-key-file")
+            }
             _ => None,
         }
     }
@@ -93,12 +96,13 @@ impl Connection {
         let identity = match (&self.cert_file, &self.key_file) {
             (Some(cert), Some(key)) => Some(Identity { cert: cert.clone(), key: key.clone() }),
             (None, None) => None,
-            _ => return Err(Usage("--cert-file and --key-file must be given together".into()).into()),
+            _ => return Err(Usage("--journal-cert-file and --journal-key-file must be given together".into()).into()),
         };
         match &self.ca_file {
             Some(ca) => Ok(Some(Tls { ca: ca.clone(), identity, server_name: self.server_name.clone() })),
             None if identity.is_some() || self.server_name.is_some() => {
-                Err(Usage("TLS requires --ca-file, the authorities that issued the nodes' certificates".into()).into())
+                let why = "TLS requires --journal-ca-file, the authorities that issued the nodes' certificates";
+                Err(Usage(why.into()).into())
             }
             None => Ok(None),
         }

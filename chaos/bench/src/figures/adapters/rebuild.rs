@@ -50,7 +50,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
 
     let dir = plan.fresh("rebuild")?;
     let (mut command, log) = (Command::new(sibling_program("etcd-adapter")?), dir.path().join("log"));
-    command.args(["rebuild", "--fence=true", "--wait=5s", "--adapters", &adapter, "--work-dir"]).arg(dir.path());
+    command.args(["rebuild", "--fence=true", "--wait=5s", "--endpoints", &adapter, "--work-dir"]).arg(dir.path());
     command.arg(format!("--journal-endpoints={}", cluster.endpoints().join(",")));
     let mut rebuild = Process::spawn(command, &log)?;
     let mut until_printed = async |text: &str| loop {
