@@ -3,7 +3,7 @@
 //!
 //! Without a subcommand, the program is an adapter ([`etcd_server::program`]), and takes etcd's flags. The subcommands
 //! move states into and out of journals ([`etcd_recovery`]), and query running adapters. Under the name `etcd`, the
-//! program takes the place of an etcd member ([`etcd_member`]).
+//! program has the same subcommands, and otherwise takes the place of an etcd member ([`etcd_member`]).
 
 mod archive;
 mod ask;
@@ -18,6 +18,7 @@ mod rescue;
 mod restore;
 mod usage;
 
+use std::ffi::OsString;
 use std::process::ExitCode;
 
 use anyhow::Context;
@@ -82,11 +83,18 @@ fn command() -> clap::Command {
         .after_help(HELP)
 }
 
+/// Whether this command line starts an etcd member. Only the first argument can name a subcommand. etcd refuses any
+/// word in that place, so no command line of etcd changes its meaning.
+fn is_member(args: &[OsString]) -> bool {
+    let has_subcommand = args.get(1).and_then(|word| word.to_str()).is_some_and(Command::has_subcommand);
+    !has_subcommand && args.first().is_some_and(|program| etcd_member::is_named(program.as_ref()))
+}
+
 fn main() -> ExitCode {
     let mut args: Vec<_> = std::env::args_os().collect();
     // Test frameworks start a program named `etcd`, and may ask for an adapter without files.
     let is_ephemeral = std::env::var("ETCD_EPHEMERAL").is_ok_and(|value| value == "true");
-    if !is_ephemeral && args.first().is_some_and(|program| etcd_member::is_named(program.as_ref())) {
+    if !is_ephemeral && is_member(&args) {
         return etcd_member::main(args);
     }
     // This word is no subcommand, because only a supervisor may use it.
@@ -144,6 +152,17 @@ mod tests {
     fn every_command_has_examples_that_parse() {
         command().debug_assert();
         assert_eq!(journal_service::command_line::help_faults(&command()), [""; 0]);
+    }
+
+    #[test]
+    fn etcd_is_a_member_unless_its_first_word_is_a_subcommand() {
+        let starts_member = |line: &str| is_member(&line.split(' ').map(OsString::from).collect::<Vec<_>>());
+        for line in ["etcd", "etcd --help", "etcd --name restore", "etcd -data-dir hash", "etcd grpc-proxy start"] {
+            assert!(starts_member(line), "{line}");
+        }
+        for line in ["etcd partitions", "/bin/etcd restore --from x", "etcd raise-level 2", "etcd-adapter"] {
+            assert!(!starts_member(line), "{line}");
+        }
     }
 
     #[test]

@@ -18,6 +18,17 @@ async fn a_killed_member_keeps_its_writes_and_its_fence() {
     assert!(member.stop().await.unwrap().unwrap().success());
 }
 
+/// A member's machine has no file named `etcd-adapter`.
+#[tokio::test]
+async fn the_program_etcd_runs_the_subcommands() {
+    let members = Members::start(MemberOptions::default(), Program::Ours).await.unwrap();
+    let member = &members[0];
+    let mut etcd = std::process::Command::new(member.bin().join("etcd"));
+    etcd.args(["partitions", "table", "--endpoints", &member.client_url()]).env_remove("ETCDCTL_USER");
+    let output = etcd.output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+}
+
 /// As `kubeadm reset` leaves it. An adapter dies of its missing files sooner or later.
 #[tokio::test]
 async fn a_data_directory_that_is_emptied_under_a_member_stays_empty() {

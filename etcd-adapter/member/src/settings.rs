@@ -44,7 +44,10 @@ Every flag can also be set by a variable: ETCD_NAME for --name. These settings a
   ETCD_SWITCH_AFTER       How long all members must have been healthy before a switch [default: 5m]
   ETCD_SWITCH_PAUSE_MAX   The longest pause that a switch may cause [default: 60s]
   ETCD_STORE_DIR          Directory of the adapter's store, such as a tmpfs [default: below --data-dir]
-  ETCD_JOURNAL_ENDPOINTS  HOST:PORT,..: journal nodes that are not members";
+  ETCD_JOURNAL_ENDPOINTS  HOST:PORT,..: journal nodes that are not members
+
+The commands are those of etcd-adapter: import, restore, rebuild, archive, rehearse, compare, raise-level, partitions, \
+tier, usage and hash. `etcd COMMAND --help` describes each.";
 
 /// The program that keeps the data and serves the clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -108,7 +111,7 @@ fn command() -> Command {
     };
     Command::new("etcd")
         .about("An etcd member that keeps its data in a journal")
-        .override_usage("etcd [flags]\n       etcd --config-file FILE\n       etcd --version")
+        .override_usage("etcd [flags]\n       etcd --config-file FILE\n       etcd --version\n       etcd COMMAND")
         .disable_version_flag(true)
         .arg(Arg::new("version").long("version").action(ArgAction::SetTrue).help("Print the version"))
         .args_override_self(true)
