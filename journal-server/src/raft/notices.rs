@@ -213,7 +213,11 @@ impl Announcer {
             && self.notices.commits_with(self.follower, self.term);
         if is_due {
             self.notices.announced.send_if_modified(|announced| {
-                announced.open.insert(self.stream, Some(notice));
+                let before = announced.open.insert(self.stream, Some(notice));
+                // Only this announcer changes the record of its stream, and only under the lock on `replies`.
+                assert!(before.is_some_and(|before| before < Some(notice)), "notice {notice:?} after {before:?}");
+                // This compares two local records, so it holds whatever the follower has replied.
+                assert!(announced.highest(notice.term) >= Some(notice), "a tail check would miss {notice:?}");
                 false
             });
         }
@@ -225,7 +229,10 @@ impl Drop for Announcer {
     /// The follower may still receive what was sent, so the announcement stays in force.
     fn drop(&mut self) {
         self.notices.announced.send_if_modified(|announced| {
-            announced.ended = announced.ended.max(announced.open.remove(&self.stream).flatten());
+            let last = announced.open.remove(&self.stream);
+            // `new` gave this announcer a number that no open stream had, and only this line removes it.
+            assert!(last.is_some(), "the notices of stream {} were forgotten", self.stream);
+            announced.ended = announced.ended.max(last.flatten());
             false
         });
     }
