@@ -135,6 +135,9 @@ impl Attempt {
             Step::Checked { hash } => {
                 self.checked.insert(node, hash);
                 if self.checked.len() == self.terms.nodes.len() {
+                    // The arms above keep other nodes and other hashes out of `checked`, whatever the entries are.
+                    assert!(self.checked.keys().eq(self.terms.nodes.keys()), "a member has not said `Checked`");
+                    assert!(self.checked.values().all(|other| *other == self.checked[&node]), "the hashes differ");
                     self.verdict = Some(Verdict::Committed);
                 }
             }
@@ -163,13 +166,18 @@ impl Rule {
             }
             Entry::Step { attempt, node, step } => {
                 if let Some(attempt) = self.attempts.get_mut(&attempt) {
+                    let before = attempt.verdict.clone();
                     attempt.apply(node, step);
+                    // An attempt with a verdict ignores every step, so no entry can make this fail.
+                    assert!(before.is_none() || before == attempt.verdict, "the verdict {before:?} has changed");
                 }
             }
         }
     }
 
     fn begin(&mut self, id: u64, terms: Terms) {
+        // `apply` ignores every `Ready` while an attempt is open.
+        assert!(self.open().is_none(), "the attempt {id} begins while another has no verdict");
         self.ready.clear();
         self.attempts.retain(|_, attempt| attempt.have_all_joined());
         let (joined, stopped, checked) = Default::default();

@@ -149,6 +149,7 @@ impl Part<'_> {
         let (undecided, mut done) =
             (Undecided { lineage, attempt, node, plan, terms: self.terms.clone() }, Done::Stopped);
         loop {
+            let before = done;
             done = match self.next(done).await? {
                 Action::Import => self.import().await.map(|()| Done::Imported)?,
                 Action::Check => self.check(etcd, &undecided).await.map(|()| Done::Checked)?,
@@ -156,6 +157,8 @@ impl Part<'_> {
                 Action::End(Verdict::Aborted(why)) => bail!(why),
                 action => bail!("the rule has asked for {action:?} after {done:?}"),
             };
+            // For any entries, `Attempt::next` asks only for a step after `done`.
+            assert!(done > before, "the member has taken the step {done:?} after {before:?}");
         }
     }
 
