@@ -277,6 +277,9 @@ impl Rebuilder {
             return Ok(Round::Waiting);
         }
         self.fence(&plan.lost, survey.silent()).await?;
+        // `waits_for` has recorded this evidence, and the clock never goes back, whatever the survey says.
+        let has_held = |(journal, since): (_, Instant)| journal == plan.old.identity && since.elapsed() >= self.wait;
+        assert!(outage.evidence.is_some_and(has_held), "the rebuild acts before its evidence has held");
         outage.has_begun = true;
         match plan.step {
             Step::Retire(nodes) => {
@@ -450,6 +453,11 @@ impl Rebuilder {
         chosen: &Chosen,
         content: &mut Content,
     ) -> anyhow::Result<Round> {
+        // Adapters delete their old stores on this claim. `read.rs` caps `verified` at the end of the source, and
+        // `fill` overwrites what the source says about itself.
+        let claim = content.source.map(|it| (it.journal, it.position));
+        assert!(claim == Some((old.identity, chosen.verified)), "the new journal claims what was not verified");
+        assert!(chosen.verified <= chosen.source.end, "more is verified than the source holds");
         let destination = Destination::new(self.cluster.fresh(), self.name.clone(), FillingKind::Replacement);
         let filling = destination.write(content, self.site.now_ms(), &mut |_, _| ()).await?;
         let prepared = async {

@@ -177,7 +177,12 @@ fn furthest(survey: &Survey, journal: JournalIdentity, skipped: &BTreeSet<Place>
             && committed.as_ref().is_none_or(|other| it.tail > other.end)
     });
     let log = logs.max_by_key(|log| (log.description.term, log.description.tail));
-    log.map(|log| Source { place: log.place.clone(), end: log.description.tail }).or(committed)
+    let committed_end = committed.as_ref().map(|it| it.end);
+    let furthest = log.map(|log| Source { place: log.place.clone(), end: log.description.tail }).or(committed);
+    // The filters above make both hold for any survey.
+    assert!(furthest.as_ref().map(|it| it.end) >= committed_end, "a copy with more committed entries is passed over");
+    assert!(furthest.as_ref().is_none_or(|it| !skipped.contains(&it.place)), "an unusable source is chosen");
+    furthest
 }
 
 /// Only a person may go back a generation, because the latest one may be a restore that has undone the earlier one.
