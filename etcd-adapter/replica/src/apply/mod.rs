@@ -493,6 +493,8 @@ impl Applier {
             subscribers.leases.lock().on_interruption(Instant::now());
         }
         if !rows.is_empty() {
+            // Only this task publishes to the view, so this checks the order of the steps here, and no entry.
+            assert_eq!(self.view.revision(), revision, "watchers must not get events that reads do not show");
             subscribers.hub.publish(rows, revision)?;
         }
         let mut own_entries = Vec::new();

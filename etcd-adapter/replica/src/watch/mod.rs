@@ -251,6 +251,8 @@ impl Hub {
             }
         }
         let before = std::mem::replace(&mut state.revision, revision);
+        // Apply passes the view's revision, which never goes back, and from which the hub has started.
+        assert!(before <= revision, "progress must not go back: {revision} after {before}");
         let mut woken = state.queue(staged);
         // Progress comes after the events that it covers.
         for (keys, seen) in std::mem::take(&mut state.awaited) {
@@ -355,6 +357,9 @@ impl HubState {
         let mut with_prev = Vec::new();
         synced.find(&event.row.key, |key| {
             let watcher = watchers.get_mut(&key).expect("every key in `synced` is in `watchers`");
+            // `set_sync_state` changes both together, whatever a client requests. A watcher that is behind would get
+            // this event a second time from the catch-up reader.
+            assert_eq!(watcher.sync_state, SyncState::Synced, "a watcher in `synced` is not synced");
             if !watcher.options.wants(&event.row) {
                 return;
             }
