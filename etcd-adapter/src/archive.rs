@@ -17,7 +17,7 @@ use etcd_recovery::restore::{choose, env, ephemeral};
 use etcd_recovery::transfer::{unless_stopped, until_stopped};
 use etcd_replica::config::Journal as JournalConfig;
 use etcd_server::adapter::Adapter;
-use journal_client::{Cluster, Description, Error, Journal, Settings, TcpConnector};
+use journal_client::{Cluster, Description, Error, Journal, ReadJournal, Settings, TcpConnector};
 use journal_service::values::duration;
 use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
@@ -220,7 +220,7 @@ async fn until_restorable(archive: &Archive, name: &str, every: Duration) {
 
 /// A journal that ends at a moment.
 pub struct Past {
-    pub journal: Arc<dyn Journal>,
+    pub journal: Arc<dyn ReadJournal>,
     pub end: End,
     /// The journal's description, with its checkpoints. Whenever a replay reaches the position of one of these
     /// checkpoints, the replayed state is compared with that checkpoint.

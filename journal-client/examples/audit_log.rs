@@ -18,7 +18,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::{Context, bail};
 use futures::StreamExt;
 use journal_client::{
-    AppendError, Cluster, Entry, Journal, RemoteJournal, Settings, TailError, TcpConnector, TrimPolicy,
+    AppendError, Cluster, Entry, Journal, ReadJournal, RemoteJournal, Settings, TailError, TcpConnector, TrimPolicy,
 };
 use proto::Position;
 

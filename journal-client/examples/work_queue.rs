@@ -17,7 +17,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, bail};
 use futures::StreamExt;
-use journal_client::{AppendError, Cluster, Entry, Journal, RemoteJournal, Settings, TcpConnector, TrimPolicy};
+use journal_client::{
+    AppendError, Cluster, Entry, Journal, ReadJournal, RemoteJournal, Settings, TcpConnector, TrimPolicy,
+};
 use proto::Position;
 
 /// How many jobs the worker remembers. A duplicate is recognised only if it follows the original within this many jobs.

@@ -49,7 +49,28 @@ impl Entry {
     }
 }
 
-/// One journal.
+/// The reading half of a [`Journal`], whose guarantees hold here too. A journal that cannot be written, such as one in
+/// an archive, implements only this trait.
+#[async_trait]
+pub trait ReadJournal: Send + Sync + 'static {
+    /// Streams the journal from `from` on, without end: first the existing entries, then each new entry. The entries
+    /// arrive in batches ([`Run`]), and the implementation checks that each run begins where the previous one ended.
+    ///
+    /// If `from` is above the tail, the stream waits. If `from` is below `start`, the stream ends with
+    /// [`TailError::Gap`].
+    async fn tail(&self, from: Position) -> Result<TailStream, Error>;
+
+    /// The linearizable tail: above every entry that was acknowledged before the call.
+    async fn check_tail(&self) -> Result<Tail, Error>;
+
+    /// The journal's description as the nearest node knows it: not linearizable.
+    async fn describe(&self) -> Result<Description, Error>;
+
+    /// The journal that holds the pieces of a checkpoint, for reading.
+    fn read_checkpoint(&self, id: JournalId) -> Arc<dyn ReadJournal>;
+}
+
+/// One journal, for reading ([`ReadJournal`]) and for writing.
 ///
 /// - **Acknowledged means durable.** An append returns a position only when a majority of the journal's nodes holds the
 ///   entry on disk. Afterwards every reader sees the entry at that position, exactly once, until the entry is trimmed.
@@ -64,7 +85,7 @@ impl Entry {
 ///   and `begin_checkpoint` are refused with [`Reason::Closed`](crate::Reason::Closed). A tail stream delivers all
 ///   entries, and then ends with that refusal. The checkpoints stay readable.
 #[async_trait]
-pub trait Journal: Send + Sync + 'static {
+pub trait Journal: ReadJournal {
     /// Appends one entry, over a stream that all callers share. Concurrent calls have no order among themselves.
     ///
     /// If a refusal concerns the node and not the entry (no leader yet, leadership moved), the implementation retries
@@ -75,22 +96,9 @@ pub trait Journal: Send + Sync + 'static {
     /// Opens an append stream for this caller alone, to the current leader.
     async fn appender(&self) -> Result<Box<dyn Appender>, Error>;
 
-    /// Streams the journal from `from` on, without end: first the existing entries, then each new entry. The entries
-    /// arrive in batches ([`Run`]), and the implementation checks that each run begins where the previous one ended.
-    ///
-    /// If `from` is above the tail, the stream waits. If `from` is below `start`, the stream ends with
-    /// [`TailError::Gap`].
-    async fn tail(&self, from: Position) -> Result<TailStream, Error>;
-
-    /// The linearizable tail: above every entry that was acknowledged before the call.
-    async fn check_tail(&self) -> Result<Tail, Error>;
-
     /// Trims the entries below `before`. Returns the new `start`, which may be higher than asked.
     /// A `before` above the tail is refused.
     async fn trim(&self, before: Position) -> Result<Position, Error>;
-
-    /// The journal's description as the nearest node knows it: not linearizable.
-    async fn describe(&self) -> Result<Description, Error>;
 
     /// Begins a checkpoint whose pieces may take at most `bytes_max` bytes in total. A journal has at most one
     /// unfinished checkpoint, so if several callers try to begin one, only one succeeds. If an unfinished checkpoint
@@ -175,7 +183,7 @@ pub struct TailEntry {
     pub writer: Arc<str>,
 }
 
-/// The result of [`Journal::check_tail`].
+/// The result of [`ReadJournal::check_tail`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Tail {
     pub start: Position,
@@ -192,7 +200,7 @@ pub enum TrimPolicy {
     Checkpointed,
 }
 
-/// The result of [`Journal::describe`].
+/// The result of [`ReadJournal::describe`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Description {
     pub id: JournalId,

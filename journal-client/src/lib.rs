@@ -1,7 +1,7 @@
 //! The client library of the journal.
 //!
-//! [`Journal`] is the contract. [`RemoteJournal`] implements it against a cluster, [`MemoryJournal`] within a
-//! process, and the [`conformance`] suite checks that both fulfil the contract.
+//! [`Journal`] is the contract, and [`ReadJournal`] its reading half. [`RemoteJournal`] implements it against a
+//! cluster, [`MemoryJournal`] within a process, and the [`conformance`] suite checks that both fulfil the contract.
 //!
 //! Only [`refusal`], the remote journal, `checkpoint` and `fuzz` use wire types, and only [`transport`] uses sockets.
 //! [`tls`] is here because both `journal-server` and `etcd-adapter` use it.
@@ -25,7 +25,7 @@ pub use checkpoint::{Checkpoint, ContentHash, Registered};
 pub use error::{AppendError, Error, Reason, Refusal, TailError};
 pub use identity::{FilledFrom, JournalIdentity};
 pub use journal::{
-    Appender, Description, Entry, Journal, Origin, Run, Tail, TailEntry, TailStream, Ticket, TrimPolicy,
+    Appender, Description, Entry, Journal, Origin, ReadJournal, Run, Tail, TailEntry, TailStream, Ticket, TrimPolicy,
 };
 pub use memory::{Fate, MemoryJournal};
 pub use proto::journal::{NamedNode, RetiredDirectory, Superseded};

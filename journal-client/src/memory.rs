@@ -17,7 +17,9 @@ use tokio::sync::watch;
 
 use crate::checkpoint::{Checkpoint, Registered};
 use crate::error::{AppendError, Error, Reason, Refusal, TailError};
-use crate::journal::{Appender, Description, Entry, Journal, Run, Tail, TailEntry, TailStream, Ticket, TrimPolicy};
+use crate::journal::{
+    Appender, Description, Entry, Journal, ReadJournal, Run, Tail, TailEntry, TailStream, Ticket, TrimPolicy,
+};
 
 /// Limit on the payload bytes in one run. An entry that is larger gets a run of its own.
 const RUN_BYTES_MAX: usize = 1 << 20;
@@ -244,16 +246,7 @@ impl State {
 }
 
 #[async_trait]
-impl Journal for MemoryJournal {
-    async fn append(&self, entry: Entry) -> Result<Position, AppendError> {
-        self.shared.append(vec![entry]).pop().expect("one outcome for one entry")
-    }
-
-    async fn appender(&self) -> Result<Box<dyn Appender>, Error> {
-        self.shared.state.lock().check_open()?;
-        Ok(Box::new(MemoryAppender { shared: self.shared.clone(), ended: Mutex::new(false) }))
-    }
-
+impl ReadJournal for MemoryJournal {
     async fn tail(&self, from: Position) -> Result<TailStream, Error> {
         let shared = self.shared.clone();
         let reader = Some((shared.tail.subscribe(), shared, from));
@@ -279,17 +272,6 @@ impl Journal for MemoryJournal {
         Ok(Tail { start: state.start, tail: state.tail, term: state.term })
     }
 
-    async fn trim(&self, before: Position) -> Result<Position, Error> {
-        let mut state = self.shared.state.lock();
-        state.check_open()?;
-        if before > state.tail {
-            let message = format!("{before} is above the tail, {}", state.tail);
-            return Err(Error::Refused(Refusal::new(Reason::Invalid, message)));
-        }
-        state.trim(before);
-        Ok(state.start)
-    }
-
     async fn describe(&self) -> Result<Description, Error> {
         let state = self.shared.state.lock();
         Ok(Description {
@@ -312,6 +294,33 @@ impl Journal for MemoryJournal {
             disk_bytes: state.entries.iter().map(|entry| entry.payload.len() as u64).sum(),
             checkpoints: state.checkpoints.iter().map(|(checkpoint, _)| state.described(checkpoint)).collect(),
         })
+    }
+
+    fn read_checkpoint(&self, id: JournalId) -> Arc<dyn ReadJournal> {
+        self.checkpoint(id)
+    }
+}
+
+#[async_trait]
+impl Journal for MemoryJournal {
+    async fn append(&self, entry: Entry) -> Result<Position, AppendError> {
+        self.shared.append(vec![entry]).pop().expect("one outcome for one entry")
+    }
+
+    async fn appender(&self) -> Result<Box<dyn Appender>, Error> {
+        self.shared.state.lock().check_open()?;
+        Ok(Box::new(MemoryAppender { shared: self.shared.clone(), ended: Mutex::new(false) }))
+    }
+
+    async fn trim(&self, before: Position) -> Result<Position, Error> {
+        let mut state = self.shared.state.lock();
+        state.check_open()?;
+        if before > state.tail {
+            let message = format!("{before} is above the tail, {}", state.tail);
+            return Err(Error::Refused(Refusal::new(Reason::Invalid, message)));
+        }
+        state.trim(before);
+        Ok(state.start)
     }
 
     async fn begin_checkpoint(&self, replaces: Option<JournalId>, bytes_max: u64) -> Result<JournalId, Error> {

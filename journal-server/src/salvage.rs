@@ -22,7 +22,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use journal_client::{
     Cluster, ContentHash, Entry, Error, FilledFrom, Filling, FillingKind, Journal, JournalIdentity, JournalInfo,
-    NewFilling, Origin, Reason, Registered, RemoteJournal, TrimPolicy,
+    NewFilling, Origin, ReadJournal, Reason, Registered, RemoteJournal, TrimPolicy,
 };
 use journal_log::disk::Fs;
 use journal_log::{self, Ids, Kind, Log, LogEntry, Opened, Options};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
-use journal_client::{Entry, Journal, RemoteJournal, TailFrom};
+use journal_client::{Entry, Journal, ReadJournal, RemoteJournal, TailFrom};
 use journal_log::{Error as LogError, Kind};
 use local_cluster::check::history::{Append, EntryId, History, Outcome};
 use local_cluster::check::traffic::{Load, Traffic, outcome_of};

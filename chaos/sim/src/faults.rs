@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use journal_client::{Journal, RemoteJournal};
+use journal_client::{Journal, ReadJournal, RemoteJournal};
 use journal_log::disk::fault::{Fault, Op};
 use proto::{JournalId, Position};
 use rand::Rng;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
-use journal_client::{Journal, TrimPolicy};
+use journal_client::{Journal, ReadJournal, TrimPolicy};
 use journal_log::disk::fault::{Fault, Op};
 use journal_log::{Kind, Stamp};
 use journal_server::journal::Leadership;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use futures::{FutureExt, StreamExt};
-use journal_client::{Entry, Journal, RemoteJournal, TailFrom};
+use journal_client::{Entry, Journal, ReadJournal, RemoteJournal, TailFrom};
 use journal_log::{Kind, Stamp};
 use journal_server::journal::{Group, TailEnd};
 use local_cluster::check::history::{EntryId, Outcome};

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use futures::StreamExt;
-use journal_client::{Entry, Journal};
+use journal_client::{Entry, Journal, ReadJournal};
 use local_cluster::{Adapter, Cluster, Node, Options, Process, get, sibling_program};
 use proto::etcd::watch_client::WatchClient;
 use proto::etcd::watch_request::RequestUnion;

@@ -50,7 +50,7 @@ async fn fill_and_delete(tail_bytes: u64, given_up: u64) {
     let journal = deployment.cluster.as_ref().unwrap().client().unwrap().journal(&name).await.unwrap();
     wait_until("the journal is trimmed, and takes writes", async || {
         let is_written = client.put("after", vec![7; 100_000]).await.is_ok();
-        is_written && journal_client::Journal::describe(&journal).await.unwrap().start.0 > 1
+        is_written && journal_client::ReadJournal::describe(&journal).await.unwrap().start.0 > 1
     })
     .await;
     deployment.stop().await;
@@ -103,7 +103,7 @@ async fn a_disk_that_node_leases_fill_is_trimmed_under_their_load() {
         })
         .await;
         let journal = deployment.cluster.as_ref().unwrap().journal("kubernetes").await.unwrap();
-        let start = async || journal_client::Journal::describe(&journal).await.unwrap().start.0;
+        let start = async || journal_client::ReadJournal::describe(&journal).await.unwrap().start.0;
         wait_until("the journal is trimmed", async || start().await > 1).await;
         let before = renewed.load(Ordering::Relaxed);
         wait_until("renewals succeed again", async || renewed.load(Ordering::Relaxed) > before).await;

@@ -4,7 +4,7 @@
 use std::ops::RangeInclusive;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use journal_client::{Change, ContentHash, Entry, Journal, Registered, RemoteJournal, Settings, TailFrom};
+use journal_client::{Change, ContentHash, Entry, Journal, ReadJournal, Registered, RemoteJournal, Settings, TailFrom};
 use local_cluster::check::traffic::read_to;
 use local_cluster::{Cluster, Node, Options};
 use proto::{JournalId, NodeId, Position};

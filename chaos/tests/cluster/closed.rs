@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use journal_client::{
-    AppendError, Change, Error, FillingKind, Journal, NewFilling, Reason, Settings, TailError, TailFrom, TrimPolicy,
-    conformance,
+    AppendError, Change, Error, FillingKind, Journal, NewFilling, ReadJournal, Reason, Settings, TailError, TailFrom,
+    TrimPolicy, conformance,
 };
 use local_cluster::{Cluster, Options};
 use proto::{JournalId, Position};

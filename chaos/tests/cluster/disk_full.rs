@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use journal_client::{AppendError, ContentHash, Entry, Journal, Reason, Registered};
+use journal_client::{AppendError, ContentHash, Entry, Journal, ReadJournal, Reason, Registered};
 use local_cluster::{Cluster, Options};
 use proto::Position;
 use tokio::time::{sleep, timeout};

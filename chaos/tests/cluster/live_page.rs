@@ -9,7 +9,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use futures::StreamExt;
-use journal_client::{Journal, Settings};
+use journal_client::{ReadJournal, Settings};
 use local_cluster::{Cluster, Options, get};
 use proto::Position;
 use serde_json::{Value, json};

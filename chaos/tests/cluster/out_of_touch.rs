@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use journal_client::{Entry, Journal};
+use journal_client::{Entry, Journal, ReadJournal};
 
 use crate::support::{eventually, start_with_proxies};
 

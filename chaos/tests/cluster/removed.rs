@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use futures::StreamExt;
-use journal_client::{Change, Error, Journal, Settings, TailFrom, TrimPolicy};
+use journal_client::{Change, Error, ReadJournal, Settings, TailFrom, TrimPolicy};
 use local_cluster::check::traffic::Load;
 use local_cluster::{Cluster, Options};
 use proto::{JournalName, NodeId};

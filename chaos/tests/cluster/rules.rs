@@ -11,8 +11,8 @@ use journal_client::refusal::error_of_status;
 use journal_client::tls::Identity;
 use journal_client::transport::{Channel, ChannelOptions, channel};
 use journal_client::{
-    AppendError, Change, Entry, Error, Journal, NewJournal, Origin, Reason, Refusal, RemoteJournal, Settings,
-    TailError, TcpConnector, Tls, TrimPolicy,
+    AppendError, Change, Entry, Error, Journal, NewJournal, Origin, ReadJournal, Reason, Refusal, RemoteJournal,
+    Settings, TailError, TcpConnector, Tls, TrimPolicy,
 };
 use journal_server::identity::ClusterId;
 use journal_server::identity::handshake::Handshake;

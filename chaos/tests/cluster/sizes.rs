@@ -1,7 +1,7 @@
 //! Entries of the smallest and largest sizes that can be configured.
 
 use futures::future::join_all;
-use journal_client::{AppendError, Entry, Journal, Reason};
+use journal_client::{AppendError, Entry, Journal, ReadJournal, Reason};
 use local_cluster::check::traffic::read_all;
 use local_cluster::{Cluster, Options};
 use proto::journal::journal_client::JournalClient;

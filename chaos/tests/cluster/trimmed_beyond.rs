@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use journal_client::{Journal, RemoteJournal};
+use journal_client::{Journal, ReadJournal, RemoteJournal};
 use local_cluster::{Cluster, Options};
 
 use crate::support::{ClusterTest, append, eventually};

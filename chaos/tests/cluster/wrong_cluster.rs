@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use journal_client::transport::{ChannelOptions, channel};
-use journal_client::{Journal, Reason, Refusal, TcpConnector};
+use journal_client::{ReadJournal, Reason, Refusal, TcpConnector};
 use local_cluster::{Cluster, Options};
 use proto::journal as wire;
 use proto::journal::journal_client::JournalClient;

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use journal_client::Journal;
+use journal_client::ReadJournal;
 use local_cluster::etcd::{self, Etcd};
 use local_cluster::kubernetes::{Component, Intervals, Storage};
 use local_cluster::{Process, sibling_program};

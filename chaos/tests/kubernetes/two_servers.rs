@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use journal_client::Journal;
+use journal_client::ReadJournal;
 use local_cluster::kubernetes::Intervals;
 use local_cluster::{Adapter, Signal};
 use proto::Position;

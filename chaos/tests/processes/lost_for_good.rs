@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::process::Command;
 
 use bytes::Bytes;
-use journal_client::Journal;
+use journal_client::ReadJournal;
 use local_cluster::{Options, sibling_program};
 use proto::Position;
 use proto::etcd::RangeRequest;

@@ -10,7 +10,7 @@ use std::task::Poll;
 use etcd_recovery::metrics::now_ms;
 use etcd_recovery::restore::{env, restore};
 use etcd_recovery::transfer::Destination;
-use journal_client::{FillingKind, Journal};
+use journal_client::{FillingKind, ReadJournal};
 use local_cluster::{Adapter, Cluster, Options, Process, Signal, get, sibling_program};
 use tempfile::TempDir;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use journal_client::transport::{Connector, Io};
-use journal_client::{Admin, Journal, RecordedChange, RemoteJournal, Settings, TailFrom, TcpConnector};
+use journal_client::{Admin, Journal, ReadJournal, RecordedChange, RemoteJournal, Settings, TailFrom, TcpConnector};
 use local_cluster::check::history::History;
 use local_cluster::check::traffic::{Load, Traffic, read_all, read_to};
 use local_cluster::check::{Verdict, check};

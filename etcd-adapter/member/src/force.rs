@@ -14,7 +14,7 @@ use anyhow::{Context, bail, ensure};
 use etcd_recovery::transfer::{Content, Destination};
 use etcd_replica::boot::read_stopped;
 use futures::future::join_all;
-use journal_client::{Cluster, FillingKind, Journal};
+use journal_client::{Cluster, FillingKind, ReadJournal};
 use journal_log::disk::real::RealFs;
 use journal_server::identity::NodeFile;
 use journal_server::salvage::salvage;

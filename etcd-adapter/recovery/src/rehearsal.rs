@@ -8,7 +8,7 @@ use anyhow::{Context, bail, ensure};
 use etcd_replica::boot::replay::{Findings, replay_once};
 use etcd_replica::divergence::history::Evidence;
 use etcd_replica::env::Env;
-use journal_client::{Description, Journal};
+use journal_client::{Description, ReadJournal};
 use proto::Position;
 
 use crate::archive::as_of::AsOf;
@@ -44,7 +44,7 @@ pub async fn verify(archive: &Archive, timeline: Timeline, env: &Env) -> anyhow:
 }
 
 /// Replays a running journal to its present tail, from the last checkpoint before `since`. It only reads.
-pub async fn of_journal(journal: Arc<dyn Journal>, since: Option<Moment>, env: &Env) -> anyhow::Result<Findings> {
+pub async fn of_journal(journal: Arc<dyn ReadJournal>, since: Option<Moment>, env: &Env) -> anyhow::Result<Findings> {
     let since = match since {
         Some(moment) => Some(end_in_journal(&*journal, moment).await?.until),
         None => None,
@@ -75,7 +75,7 @@ fn base(mut bases: Vec<Position>, since: Option<Position>) -> anyhow::Result<Pos
     }
 }
 
-async fn replay(journal: Arc<dyn Journal>, history: &Description, env: &Env) -> anyhow::Result<Findings> {
+async fn replay(journal: Arc<dyn ReadJournal>, history: &Description, env: &Env) -> anyhow::Result<Findings> {
     let (_, _, findings) = replay_once(&replay_config()?, env, journal, history).await?;
     Ok(findings)
 }

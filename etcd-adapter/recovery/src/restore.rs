@@ -9,7 +9,7 @@ use anyhow::Context;
 use etcd_replica::boot::Directory;
 use etcd_replica::config::Config;
 use etcd_replica::env::Env;
-use journal_client::{Description, Journal};
+use journal_client::{Description, ReadJournal};
 
 use crate::archive::moment::Moment;
 use crate::archive::store::{Archive, Contents, JournalRecord, Timeline};
@@ -47,7 +47,7 @@ pub async fn choose(archive: &Archive, name: Option<&str>, moment: Moment) -> an
 
 /// Replays a journal and returns the state at its end. Whenever the replay passes a checkpoint listed in `history`, the
 /// replayed state is compared with that checkpoint. `env` says where the values are stored.
-pub async fn restore(journal: Arc<dyn Journal>, history: &Description, env: &Env) -> anyhow::Result<Content> {
+pub async fn restore(journal: Arc<dyn ReadJournal>, history: &Description, env: &Env) -> anyhow::Result<Content> {
     Content::replay(&replay_config()?, env, journal, history).await
 }
 

@@ -19,7 +19,7 @@ use etcd_recovery::restore::{env, ephemeral};
 use etcd_server::adapter::Adapter;
 use etcd_state::command::{EntryBody, decode, encode};
 use futures::StreamExt;
-use journal_client::{ContentHash, Entry, Journal, Registered};
+use journal_client::{ContentHash, Entry, Journal, ReadJournal, Registered};
 use proto::Position;
 use tokio::time::timeout;
 use world::{REQUEST_BYTES_MAX, TIMEOUT, World, any_moment_is_restored, get, memory_dir, put, restored, until};

@@ -295,7 +295,7 @@ pub struct Shorter {
 
 #[cfg(test)]
 mod tests {
-    use journal_client::{MemoryJournal, Tail};
+    use journal_client::{MemoryJournal, ReadJournal, Tail};
 
     use super::*;
     use crate::proposal::Proposals;

@@ -104,7 +104,7 @@ async fn sign_of_life(name: &str, journal: &dyn Journal, tail: Position, holder:
 
 #[cfg(test)]
 mod tests {
-    use journal_client::{Entry, MemoryJournal};
+    use journal_client::{Entry, MemoryJournal, ReadJournal};
 
     use super::*;
     use etcd_state::command::{EntryBody, Hello, StatusReport};

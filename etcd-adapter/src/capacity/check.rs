@@ -15,7 +15,7 @@ use etcd_replica::partitions::Tier;
 use etcd_replica::process::store_space;
 use etcd_server::adapter::Adapter;
 use futures::future::try_join_all;
-use journal_client::{Cluster, Error, Journal, Reason, TrimPolicy};
+use journal_client::{Cluster, Error, ReadJournal, Reason, TrimPolicy};
 use journal_service::values;
 use proto::JournalName;
 use tokio::time::sleep;

@@ -11,7 +11,7 @@ use super::admin::{Repeat, journal_info};
 use super::{Admin, JournalInfo, NewJournal, RemoteJournal, Stage};
 use crate::error::{Error, Reason, Refusal};
 use crate::identity::JournalIdentity;
-use crate::journal::{Description, Journal, TrimPolicy};
+use crate::journal::{Description, ReadJournal, TrimPolicy};
 
 /// A journal that is to be filled.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -190,7 +190,7 @@ fn holder<'a>(journals: &'a [JournalInfo], name: &JournalName) -> Option<&'a Jou
     journals.iter().find(|it| it.stage == Stage::Published && it.name == name.as_str())
 }
 
-/// Describes a journal, as its leader knows it. Unlike [`Journal::describe`], this retries while the nodes open it.
+/// Describes a journal, as its leader knows it. Unlike [`ReadJournal::describe`], this retries while the nodes open it.
 async fn describe(journal: &RemoteJournal) -> Result<Description, Error> {
     let id = journal.id().0;
     let reply = journal.leader.ask(|mut client| async move {

@@ -105,7 +105,7 @@ mod tests {
     use proto::Lineage;
 
     use super::*;
-    use crate::{Journal, MemoryJournal, Refusal};
+    use crate::{MemoryJournal, ReadJournal, Refusal};
 
     #[tokio::test]
     async fn a_replacement_beats_the_own_journal_and_that_beats_all_others() {

@@ -43,7 +43,7 @@ pub use tail::TailFrom;
 
 use crate::checkpoint::{Checkpoint, Registered};
 use crate::error::{AppendError, Error, Reason};
-use crate::journal::{Appender, Description, Entry, Journal, Tail, TailStream, TrimPolicy};
+use crate::journal::{Appender, Description, Entry, Journal, ReadJournal, Tail, TailStream, TrimPolicy};
 use crate::metrics::Metrics;
 use crate::transport::{ChannelOptions, Connector, InvalidAddress};
 
@@ -197,12 +197,34 @@ impl RemoteJournal {
         Cluster { nodes: self.leader.nodes.clone(), settings: self.settings.clone() }
     }
 
-    /// Like [`Journal::tail`], but `prefer` chooses the node to read from, instead of [`Settings::tail_from`].
+    /// Like [`ReadJournal::tail`], but `prefer` chooses the node to read from, instead of [`Settings::tail_from`].
     pub async fn tail_at(&self, from: Position, prefer: TailFrom) -> Result<TailStream, Error> {
         match prefer {
             TailFrom::Nearest => near::tail(self.leader.clone(), self.near.clone(), from).await,
             prefer => tail::tail(self.leader.clone(), prefer, from).await,
         }
+    }
+}
+
+#[async_trait]
+impl ReadJournal for RemoteJournal {
+    async fn tail(&self, from: Position) -> Result<TailStream, Error> {
+        self.tail_at(from, self.settings.tail_from.clone()).await
+    }
+
+    async fn check_tail(&self) -> Result<Tail, Error> {
+        self.check_tail.ask().await
+    }
+
+    async fn describe(&self) -> Result<Description, Error> {
+        let which = Which::Id(self.leader.id.0);
+        let timeout = self.settings.attempt_timeout;
+        let reply = first_to_describe(&self.leader.nodes, which, timeout).await?;
+        description(reply)
+    }
+
+    fn read_checkpoint(&self, id: JournalId) -> Arc<dyn ReadJournal> {
+        self.checkpoint(id)
     }
 }
 
@@ -217,26 +239,11 @@ impl Journal for RemoteJournal {
         Ok(Box::new(appender))
     }
 
-    async fn tail(&self, from: Position) -> Result<TailStream, Error> {
-        self.tail_at(from, self.settings.tail_from.clone()).await
-    }
-
-    async fn check_tail(&self) -> Result<Tail, Error> {
-        self.check_tail.ask().await
-    }
-
     async fn trim(&self, before: Position) -> Result<Position, Error> {
         // Trimming is idempotent, so this call may be repeated.
         let request = wire::TrimRequest { journal_id: self.leader.id.0, before: before.0 };
         let trimmed = self.leader.ask(|mut client| async move { client.trim(request).await }).await?;
         Ok(Position(trimmed.start))
-    }
-
-    async fn describe(&self) -> Result<Description, Error> {
-        let which = Which::Id(self.leader.id.0);
-        let timeout = self.settings.attempt_timeout;
-        let reply = first_to_describe(&self.leader.nodes, which, timeout).await?;
-        description(reply)
     }
 
     async fn begin_checkpoint(&self, replaces: Option<JournalId>, bytes_max: u64) -> Result<JournalId, Error> {

@@ -10,9 +10,8 @@ use proto::{JournalId, JournalName, Position};
 
 use super::admin::Repeat;
 use super::{Admin, RunReader, Settings, description};
-use crate::checkpoint::Registered;
-use crate::error::{AppendError, Error, Reason, Refusal, TailError};
-use crate::journal::{Appender, Description, Entry, Journal, Run, Tail, TailStream};
+use crate::error::{Error, TailError};
+use crate::journal::{Description, ReadJournal, Run, Tail, TailStream};
 
 /// Longest wait for an answer about a retired journal. It is long, because the node may first have to read and verify
 /// the whole log. Keep-alives detect a dead node much earlier.
@@ -20,8 +19,8 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl Admin {
     /// Makes the node at this address set its data of this cluster aside, and waits until it has restarted empty. May
-    /// be repeated. The node refuses with [`Reason::NotReady`] unless its own [`Survey`](super::Survey) shows that the
-    /// majority is lost. Takes about [`Settings::admin_timeout`] at most.
+    /// be repeated. The node refuses with [`Reason::NotReady`](crate::Reason) unless its own [`Survey`](super::Survey)
+    /// shows that the majority is lost. Takes about [`Settings::admin_timeout`] at most.
     pub async fn retire(&self, address: &str, cluster_id: &str) -> Result<(), Error> {
         let settings = Settings { leader_timeout: self.settings.admin_timeout, ..self.settings.clone() };
         let retire = |address: &str| {
@@ -32,8 +31,9 @@ impl Admin {
         Admin::new(self.nodes.clone(), settings).ask(Some(address), Repeat::Always, retire).await.map(drop)
     }
 
-    /// Opens a journal in a retired directory of the node at this address. Refused with [`Reason::NoSuchJournal`] if the
-    /// directory has no such journal, and with [`Reason::Invalid`] if the log is damaged or missing.
+    /// Opens a journal in a retired directory of the node at this address. Refused with
+    /// [`Reason::NoSuchJournal`](crate::Reason) if the directory has no such journal, and with
+    /// [`Reason::Invalid`](crate::Reason) if the log is damaged or missing.
     pub async fn retired_journal(
         &self,
         address: &str,
@@ -108,20 +108,8 @@ impl RetiredJournal {
     }
 }
 
-fn read_only() -> Refusal {
-    Refusal::new(Reason::Forbidden, "a retired journal is read-only")
-}
-
 #[async_trait]
-impl Journal for RetiredJournal {
-    async fn append(&self, _: Entry) -> Result<Position, AppendError> {
-        Err(AppendError::Rejected(read_only()))
-    }
-
-    async fn appender(&self) -> Result<Box<dyn Appender>, Error> {
-        Err(read_only().into())
-    }
-
+impl ReadJournal for RetiredJournal {
     async fn tail(&self, from: Position) -> Result<TailStream, Error> {
         let runs = stream::try_unfold((self.clone(), RunReader::new(from)), |(journal, mut reader)| async move {
             if reader.next >= journal.description.tail {
@@ -139,23 +127,11 @@ impl Journal for RetiredJournal {
         Ok(Tail { start, tail, term })
     }
 
-    async fn trim(&self, _: Position) -> Result<Position, Error> {
-        Err(read_only().into())
-    }
-
     async fn describe(&self) -> Result<Description, Error> {
         Ok(self.description.clone())
     }
 
-    async fn begin_checkpoint(&self, _: Option<JournalId>, _: u64) -> Result<JournalId, Error> {
-        Err(read_only().into())
-    }
-
-    async fn finish_checkpoint(&self, _: JournalId, _: Registered) -> Result<(), Error> {
-        Err(read_only().into())
-    }
-
-    fn checkpoint(&self, id: JournalId) -> Arc<dyn Journal> {
+    fn read_checkpoint(&self, id: JournalId) -> Arc<dyn ReadJournal> {
         let registered = self.description.checkpoints.iter().find(|it| it.id == id).and_then(|it| it.registered);
         // For an unknown id, let the node answer the first read with an error.
         let tail = registered.map_or(Position(u64::MAX), |it| it.end);

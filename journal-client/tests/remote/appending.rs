@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use journal_client::{AppendError, Entry, Journal, Reason};
+use journal_client::{AppendError, Entry, Journal, ReadJournal, Reason};
 use tokio::time::{Instant, timeout};
 
 use crate::world::{OnAppend, World, assert_rejected, assert_unknown, entry, read, test_settings, with_leader_timeout};

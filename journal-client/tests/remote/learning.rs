@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use journal_client::{Cluster, Journal, RemoteJournal};
+use journal_client::{Cluster, Journal, ReadJournal, RemoteJournal};
 use tokio::time::sleep;
 
 use crate::world::{JOURNAL, World, entry, test_settings};

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
-use journal_client::{Journal, Settings, TailError, TailFrom, TailStream};
+use journal_client::{Journal, ReadJournal, Settings, TailError, TailFrom, TailStream};
 use proto::Position;
 use proto::journal as wire;
 use proto::journal::tail_reply::Kind;

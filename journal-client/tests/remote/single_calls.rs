@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use journal_client::{Error, Journal, Reason, TrimPolicy};
+use journal_client::{Error, Journal, ReadJournal, Reason, TrimPolicy};
 use proto::{JournalName, Position};
 use tokio::time::Instant;
 

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
-use journal_client::{Journal, Reason};
+use journal_client::{Journal, ReadJournal, Reason};
 use tokio::time::Instant;
 
 use crate::world::{OnAppend, World, assert_rejected, assert_unknown, entry, read, with_leader_timeout};

@@ -6,8 +6,8 @@ use std::task::Poll;
 use futures::StreamExt;
 use journal_client::transport::{ChannelOptions, channel};
 use journal_client::{
-    AppendError, Cluster, Description, Entry, Error, Filling, FillingKind, Journal, NewFilling, Origin, Reason,
-    Settings, TailEntry, TcpConnector, TrimPolicy, conformance,
+    AppendError, Cluster, Description, Entry, Error, Filling, FillingKind, Journal, NewFilling, Origin, ReadJournal,
+    Reason, Settings, TailEntry, TcpConnector, TrimPolicy, conformance,
 };
 use journal_log::disk::real::RealFs;
 use journal_server::salvage::salvage;
@@ -47,7 +47,7 @@ pub fn connector() -> Arc<TcpConnector> {
 }
 
 /// The entries that are not empty.
-pub async fn entries(journal: &dyn Journal) -> Vec<TailEntry> {
+pub async fn entries(journal: &dyn ReadJournal) -> Vec<TailEntry> {
     let Description { start, tail, .. } = journal.describe().await.unwrap();
     let (mut runs, mut entries) = (journal.tail(start).await.unwrap(), Vec::new());
     loop {

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use journal_client::transport::{ChannelOptions, channel};
-use journal_client::{Change, Cluster, Entry, Journal, NodeStatus, Reason, Refusal, Settings, Superseded, TrimPolicy};
+use journal_client::{
+    Change, Cluster, Entry, Journal, NodeStatus, ReadJournal, Reason, Refusal, Settings, Superseded, TrimPolicy,
+};
 use proto::journal::retirement_client::RetirementClient;
 use proto::journal::{DescribeRetiredRequest, RetireRequest};
 use proto::{JournalId, NodeId, Position};
@@ -133,7 +135,7 @@ async fn a_lost_cluster_retires_and_cannot_return() {
     assert_eq!(retired.description().identity(), identity);
     assert!(written.len() == 31 && entries(&retired).await == written);
     assert_eq!(retired.description().checkpoints[0].id, checkpoint);
-    let pieces = retired.checkpoint(checkpoint).tail(Position(1)).await.unwrap().next().await.unwrap().unwrap();
+    let pieces = retired.read_checkpoint(checkpoint).tail(Position(1)).await.unwrap().next().await.unwrap().unwrap();
     assert_eq!(pieces.entries[0].payload, "state");
     assert_eq!(reason(admin.retired_journal(&survivor, "..", &name()).await), Some(Reason::Invalid));
     let mut tool = Command::new(env!("CARGO_BIN_EXE_journal"));

@@ -100,7 +100,7 @@ async fn transfer(cluster: &Cluster, journal: &Arc<RemoteJournal>) -> anyhow::Re
 /// Checks the answers that the client recorded in `history` against the journal's entries, because a figure is valid
 /// only if the answers were correct.
 pub async fn verify(journal: &RemoteJournal, history: &History) -> anyhow::Result<()> {
-    use journal_client::Journal;
+    use journal_client::{Journal, ReadJournal};
     let entries = read_all(journal).await?;
     if let Err(violations) = local_cluster::check::check(history, &entries) {
         anyhow::bail!("the journal violated its contract: {violations:?}");

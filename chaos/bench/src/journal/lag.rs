@@ -9,7 +9,7 @@ use anyhow::Context;
 use etcd_load::{Latency, histogram, latency};
 use futures::StreamExt;
 use hdrhistogram::Histogram;
-use journal_client::{Cluster, Journal};
+use journal_client::{Cluster, ReadJournal};
 use parking_lot::Mutex;
 use proto::{JournalId, Position};
 

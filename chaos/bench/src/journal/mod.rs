@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use etcd_load::Latency;
-use journal_client::{Cluster, Entry, Journal, RemoteJournal, Settings, TailFrom, TcpConnector};
+use journal_client::{Cluster, Entry, Journal, ReadJournal, RemoteJournal, Settings, TailFrom, TcpConnector};
 use proto::JournalId;
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use journal_client::{Journal, RemoteJournal, TailFrom};
+use journal_client::{ReadJournal, RemoteJournal, TailFrom};
 use proto::Position;
 use rand::Rng;
 use rand::rngs::StdRng;

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use etcd_state::checkpoint::{Decoder, Item, Unreadable};
 use etcd_state::command;
 use etcd_state::mvcc::{At, Restore, State};
-use journal_client::Journal;
+use journal_client::ReadJournal;
 use journal_log::Kind;
 use journal_server::journal::Group;
 use journal_server::node::catalogue::Groups;

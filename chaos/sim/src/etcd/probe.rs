@@ -17,7 +17,8 @@ use etcd_state::checkpoint::Manifest;
 use etcd_state::command::{self, Command};
 use futures::StreamExt;
 use journal_client::{
-    AppendError, Appender, Description, Entry, Error, Journal, Registered, Run, Tail, TailEntry, TailStream, Ticket,
+    AppendError, Appender, Description, Entry, Error, Journal, ReadJournal, Registered, Run, Tail, TailEntry,
+    TailStream, Ticket,
 };
 use parking_lot::Mutex;
 use proto::{JournalId, Position};
@@ -121,16 +122,7 @@ impl JournalProbe {
 }
 
 #[async_trait]
-impl Journal for JournalProbe {
-    async fn append(&self, entry: Entry) -> Result<Position, AppendError> {
-        self.journal.append(entry).await
-    }
-
-    async fn appender(&self) -> Result<Box<dyn Appender>, Error> {
-        let appender = self.journal.appender().await?;
-        Ok(Box::new(AppendProbe { appender, checks: self.checks.clone() }))
-    }
-
+impl ReadJournal for JournalProbe {
     async fn tail(&self, from: Position) -> Result<TailStream, Error> {
         let checks = self.checks.clone();
         let tail = self.journal.tail(from).await?;
@@ -150,14 +142,30 @@ impl Journal for JournalProbe {
         self.journal.check_tail().await
     }
 
-    async fn trim(&self, before: Position) -> Result<Position, Error> {
-        self.journal.trim(before).await
-    }
-
     async fn describe(&self) -> Result<Description, Error> {
         let description = self.journal.describe().await?;
         self.checks.history.record_journal(self.adapter(), &description);
         Ok(description)
+    }
+
+    fn read_checkpoint(&self, id: JournalId) -> Arc<dyn ReadJournal> {
+        self.checkpoint(id)
+    }
+}
+
+#[async_trait]
+impl Journal for JournalProbe {
+    async fn append(&self, entry: Entry) -> Result<Position, AppendError> {
+        self.journal.append(entry).await
+    }
+
+    async fn appender(&self) -> Result<Box<dyn Appender>, Error> {
+        let appender = self.journal.appender().await?;
+        Ok(Box::new(AppendProbe { appender, checks: self.checks.clone() }))
+    }
+
+    async fn trim(&self, before: Position) -> Result<Position, Error> {
+        self.journal.trim(before).await
     }
 
     async fn begin_checkpoint(&self, replaces: Option<JournalId>, bytes_max: u64) -> Result<JournalId, Error> {
@@ -189,6 +197,25 @@ impl Journal for JournalProbe {
 }
 
 #[async_trait]
+impl ReadJournal for PiecesProbe {
+    async fn tail(&self, from: Position) -> Result<TailStream, Error> {
+        self.journal.tail(from).await
+    }
+
+    async fn check_tail(&self) -> Result<Tail, Error> {
+        self.journal.check_tail().await
+    }
+
+    async fn describe(&self) -> Result<Description, Error> {
+        self.journal.describe().await
+    }
+
+    fn read_checkpoint(&self, id: JournalId) -> Arc<dyn ReadJournal> {
+        self.checkpoint(id)
+    }
+}
+
+#[async_trait]
 impl Journal for PiecesProbe {
     async fn append(&self, piece: Entry) -> Result<Position, AppendError> {
         let is_last = Manifest::decode(&piece.payload).is_ok_and(|manifest| manifest.is_some());
@@ -204,20 +231,8 @@ impl Journal for PiecesProbe {
         self.journal.appender().await
     }
 
-    async fn tail(&self, from: Position) -> Result<TailStream, Error> {
-        self.journal.tail(from).await
-    }
-
-    async fn check_tail(&self) -> Result<Tail, Error> {
-        self.journal.check_tail().await
-    }
-
     async fn trim(&self, before: Position) -> Result<Position, Error> {
         self.journal.trim(before).await
-    }
-
-    async fn describe(&self) -> Result<Description, Error> {
-        self.journal.describe().await
     }
 
     async fn begin_checkpoint(&self, replaces: Option<JournalId>, bytes_max: u64) -> Result<JournalId, Error> {

@@ -25,7 +25,7 @@ use etcd_replica::store::{RocksOptions, Store};
 use etcd_server::front::passed;
 use etcd_state::mvcc::Member;
 use journal_client::transport::ChannelOptions;
-use journal_client::{Cluster, FillingKind, Journal};
+use journal_client::{Cluster, FillingKind, ReadJournal};
 use proto::{JournalId, JournalName};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -192,7 +192,7 @@ impl Worker<'_> {
 
     /// Opens the store in `dir`. If there is none, fills it from the journal's checkpoint.
     async fn load(&self, journal: JournalId, dir: &Path) -> anyhow::Result<Content> {
-        let journal: Arc<dyn Journal> = Arc::new(self.cluster.journal_with_id(journal));
+        let journal: Arc<dyn ReadJournal> = Arc::new(self.cluster.journal_with_id(journal));
         // This call, unlike the next one, waits until the journal has a leader.
         journal.check_tail().await?;
         let description = journal.describe().await?;
@@ -203,7 +203,7 @@ impl Worker<'_> {
 
     /// Brings the store in `dir` to the journal's end.
     async fn replay(&self, dir: &Path) -> anyhow::Result<Content> {
-        let journal: Arc<dyn Journal> = Arc::new(self.cluster.journal(&self.name).await?);
+        let journal: Arc<dyn ReadJournal> = Arc::new(self.cluster.journal(&self.name).await?);
         let description = journal.describe().await?;
         let content = Content::replay(&self.settings.config, &env_in(dir), journal, &description).await?;
         let members: Vec<_> = content.state().members().cloned().collect();

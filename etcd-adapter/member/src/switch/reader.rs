@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use futures::StreamExt;
-use journal_client::{Cluster, Journal, RemoteJournal, TrimPolicy};
+use journal_client::{Cluster, Journal, ReadJournal, RemoteJournal, TrimPolicy};
 use proto::Position;
 use tokio::sync::watch;
 use tokio::task::JoinSet;

@@ -8,14 +8,15 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use futures::StreamExt;
 use journal_client::{
-    AppendError, Appender, Description, Entry, Error, Journal, MemoryJournal, Registered, Tail, TailStream,
+    AppendError, Appender, Description, Entry, Error, Journal, MemoryJournal, ReadJournal, Reason, Refusal, Registered,
+    Tail, TailStream,
 };
 use proto::{JournalId, Position};
 
-use crate::archive::journal::{bounds, read_only, up_to};
+use crate::archive::journal::{bounds, up_to};
 
 pub struct AsOf {
-    past: Arc<dyn Journal>,
+    past: Arc<dyn ReadJournal>,
     /// Positions below this are read from `past`, all others from `future`.
     until: Position,
     future: MemoryJournal,
@@ -25,7 +26,7 @@ pub struct AsOf {
 
 impl AsOf {
     /// Cuts `past` off before the position `until`, which must not be beyond the tail of `past`.
-    pub async fn new(past: Arc<dyn Journal>, until: Position) -> Result<AsOf, Error> {
+    pub async fn new(past: Arc<dyn ReadJournal>, until: Position) -> Result<AsOf, Error> {
         let entry_bytes_max = past.describe().await?.entry_bytes_max;
         let future = MemoryJournal::with_entry_bytes_max("future", entry_bytes_max.try_into().unwrap_or(usize::MAX));
         future.begin_at(until);
@@ -38,16 +39,12 @@ impl AsOf {
     }
 }
 
+fn read_only() -> Refusal {
+    Refusal::new(Reason::Forbidden, "a journal of an earlier moment is read-only")
+}
+
 #[async_trait]
-impl Journal for AsOf {
-    async fn append(&self, entry: Entry) -> Result<Position, AppendError> {
-        self.future.append(entry).await
-    }
-
-    async fn appender(&self) -> Result<Box<dyn Appender>, Error> {
-        self.future.appender().await
-    }
-
+impl ReadJournal for AsOf {
     async fn tail(&self, from: Position) -> Result<TailStream, Error> {
         let until = self.until;
         let later = self.future.tail(from.max(until)).await?;
@@ -63,15 +60,30 @@ impl Journal for AsOf {
         Ok(Tail { start, ..self.future.check_tail().await? })
     }
 
-    async fn trim(&self, _: Position) -> Result<Position, Error> {
-        Err(read_only().into())
-    }
-
     async fn describe(&self) -> Result<Description, Error> {
         let mut past = self.past.describe().await?;
         past.checkpoints
             .retain(|it| it.registered.is_some_and(|checkpoint| checkpoint.position < self.checkpoints_until));
         Ok(Description { tail: self.future.check_tail().await?.tail, closed: false, ..past })
+    }
+
+    fn read_checkpoint(&self, id: JournalId) -> Arc<dyn ReadJournal> {
+        self.past.read_checkpoint(id)
+    }
+}
+
+#[async_trait]
+impl Journal for AsOf {
+    async fn append(&self, entry: Entry) -> Result<Position, AppendError> {
+        self.future.append(entry).await
+    }
+
+    async fn appender(&self) -> Result<Box<dyn Appender>, Error> {
+        self.future.appender().await
+    }
+
+    async fn trim(&self, _: Position) -> Result<Position, Error> {
+        Err(read_only().into())
     }
 
     async fn begin_checkpoint(&self, _: Option<JournalId>, _: u64) -> Result<JournalId, Error> {
@@ -83,6 +95,6 @@ impl Journal for AsOf {
     }
 
     fn checkpoint(&self, id: JournalId) -> Arc<dyn Journal> {
-        self.past.checkpoint(id)
+        self.future.checkpoint(id)
     }
 }

@@ -17,7 +17,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
-use journal_client::{Cluster, Description, Error, Journal, Reason, Registered, Run, Tail, TailError};
+use journal_client::{Cluster, Description, Error, ReadJournal, Reason, Registered, Run, Tail, TailError};
 use object_store::path::Path;
 use proto::{JournalId, JournalName, Position};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -45,15 +45,15 @@ const LAST_WRITE_MAX: Duration = Duration::from_secs(20);
 pub type Open = Arc<dyn Fn(Option<(Timeline, JournalId)>) -> BoxFuture<'static, Result<Found, Error>> + Send + Sync>;
 
 pub struct Found {
-    pub journal: Arc<dyn Journal>,
+    pub journal: Arc<dyn ReadJournal>,
     pub description: Description,
     /// The journal on the same nodes that has the id of the archived journal. It may not exist, or be another journal.
-    pub earlier: Option<Arc<dyn Journal>>,
+    pub earlier: Option<Arc<dyn ReadJournal>>,
 }
 
 impl Found {
     /// A journal that has no earlier one beside it.
-    pub async fn of(journal: impl Journal) -> Result<Found, Error> {
+    pub async fn of(journal: impl ReadJournal) -> Result<Found, Error> {
         Ok(Found { description: journal.describe().await?, journal: Arc::new(journal), earlier: None })
     }
 }
@@ -101,7 +101,7 @@ impl Copier {
                 let (journal, description) = cluster.latest(&name, own.as_ref()).await?;
                 let earlier = archived.filter(|_| own != Some(description.identity()));
                 let earlier =
-                    earlier.map(|(_, id)| Arc::new(journal.cluster().journal_with_id(id)) as Arc<dyn Journal>);
+                    earlier.map(|(_, id)| Arc::new(journal.cluster().journal_with_id(id)) as Arc<dyn ReadJournal>);
                 Ok(Found { journal: Arc::new(journal), description, earlier })
             }
             .boxed()
@@ -209,7 +209,7 @@ impl Copier {
     }
 
     /// Archives the rest of a replaced journal, if `earlier` is that journal.
-    async fn drain(&self, timeline: Timeline, earlier: &dyn Journal, received: &mut Received) {
+    async fn drain(&self, timeline: Timeline, earlier: &dyn ReadJournal, received: &mut Received) {
         for _ in 0..DRAIN_TRIES {
             let drained = timeout(DRAIN_MAX, async {
                 match earlier.describe().await {
@@ -230,7 +230,7 @@ impl Copier {
 
     /// Fails unless the journal continues the archived parts. The timeline alone does not prove this, because all of
     /// the nodes' disks may have been reset to an earlier state.
-    async fn compare(&self, parts: &[Part], journal: &dyn Journal, bounds: Tail) -> anyhow::Result<()> {
+    async fn compare(&self, parts: &[Part], journal: &dyn ReadJournal, bounds: Tail) -> anyhow::Result<()> {
         let (end, tail) = (parts.iter().map(|part| part.to).max().unwrap_or_default(), bounds.tail);
         ensure!(end <= tail, Foreign(format!("it ends at {tail}, and the archive at {end}")));
         let Some(part) = parts.iter().filter(|part| part.time_ms > 0).max_by_key(|part| part.to) else { return Ok(()) };
@@ -256,7 +256,7 @@ impl Copier {
     async fn copy_entries(
         &self,
         timeline: Timeline,
-        journal: &dyn Journal,
+        journal: &dyn ReadJournal,
         received: &mut Received,
     ) -> anyhow::Result<()> {
         self.write_received(received).await?;
@@ -326,7 +326,12 @@ impl Copier {
     }
 
     /// Copies the newest checkpoint when one is due. Looks only once, unless `repeat` is set.
-    async fn copy_checkpoints(&self, timeline: Timeline, journal: &dyn Journal, repeat: bool) -> anyhow::Result<()> {
+    async fn copy_checkpoints(
+        &self,
+        timeline: Timeline,
+        journal: &dyn ReadJournal,
+        repeat: bool,
+    ) -> anyhow::Result<()> {
         let contents = self.archive.contents(timeline).await?;
         let start = bounds(journal).await?.start;
         // `last` is the last archived checkpoint. It is `None` if the archive has a gap after that checkpoint, because
@@ -352,7 +357,7 @@ impl Copier {
             if let Some((id, newest)) = newest.filter(|(_, newest)| is_due(newest)) {
                 // Do not put another history's checkpoint into this timeline, nor delete anything because of it.
                 self.compare(&contents.parts, journal, bounds(journal).await?).await?;
-                self.copy_checkpoint(timeline, &*journal.checkpoint(id), newest).await?;
+                self.copy_checkpoint(timeline, &*journal.read_checkpoint(id), newest).await?;
                 (last, gaps) = (Some(newest), new_gaps);
                 self.metrics.last_checkpoint.store(newest.registered_ms / 1000, Ordering::Relaxed);
                 if let Some(keep) = self.keep {
@@ -366,7 +371,12 @@ impl Copier {
         }
     }
 
-    async fn copy_checkpoint(&self, timeline: Timeline, pieces: &dyn Journal, it: Registered) -> anyhow::Result<()> {
+    async fn copy_checkpoint(
+        &self,
+        timeline: Timeline,
+        pieces: &dyn ReadJournal,
+        it: Registered,
+    ) -> anyhow::Result<()> {
         let directory = self.archive.checkpoint(timeline, it.position);
         let mut runs = pieces.tail(Position::NONE.next()).await?;
         let (mut part, mut part_bytes, mut next) = (Vec::new(), 0, Position::NONE);
@@ -411,7 +421,7 @@ fn bytes_of(run: &Run) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use journal_client::{ContentHash, Entry, MemoryJournal};
+    use journal_client::{ContentHash, Entry, Journal, MemoryJournal};
 
     use super::*;
     use crate::archive::moment::end_in_archive;

@@ -8,8 +8,7 @@ use anyhow::Context;
 use async_trait::async_trait;
 use futures::{StreamExt, future, stream};
 use journal_client::{
-    AppendError, Appender, Checkpoint, Description, Entry, Error, Journal, Reason, Refusal, Registered, Run, Tail,
-    TailError, TailStream, TrimPolicy,
+    Checkpoint, Description, Error, ReadJournal, Reason, Registered, Run, Tail, TailError, TailStream, TrimPolicy,
 };
 use object_store::path::Path;
 use proto::{JournalId, Lineage, Position};
@@ -95,7 +94,7 @@ fn described(registered: &Registered) -> Checkpoint {
 }
 
 /// The start and the tail of a journal, which may be closed.
-pub(crate) async fn bounds(journal: &dyn Journal) -> Result<Tail, Error> {
+pub(crate) async fn bounds(journal: &dyn ReadJournal) -> Result<Tail, Error> {
     match journal.check_tail().await {
         Err(Error::Refused(refusal)) if refusal.reason == Reason::Closed => {}
         other => return other,
@@ -109,10 +108,6 @@ pub(crate) async fn bounds(journal: &dyn Journal) -> Result<Tail, Error> {
         sleep(DESCRIBE_RETRY).await;
     }
     Err(Error::Unavailable("the journal is closed, but no node has reported its end".into()))
-}
-
-pub(crate) fn read_only() -> Refusal {
-    Refusal::new(Reason::Forbidden, "a journal of an earlier moment is read-only")
 }
 
 /// Cuts a tail stream off before the position `until`.
@@ -130,15 +125,7 @@ pub(crate) fn up_to(tail: TailStream, until: Position) -> TailStream {
 }
 
 #[async_trait]
-impl Journal for ArchivedJournal {
-    async fn append(&self, _: Entry) -> Result<Position, AppendError> {
-        Err(AppendError::Rejected(read_only()))
-    }
-
-    async fn appender(&self) -> Result<Box<dyn Appender>, Error> {
-        Err(read_only().into())
-    }
-
+impl ReadJournal for ArchivedJournal {
     async fn tail(&self, from: Position) -> Result<TailStream, Error> {
         // After the last entry the stream stays pending instead of ending, because readers expect a tail stream to wait
         // for more entries, as it does on a running journal.
@@ -150,23 +137,11 @@ impl Journal for ArchivedJournal {
         Ok(Tail { start, tail, term })
     }
 
-    async fn trim(&self, _: Position) -> Result<Position, Error> {
-        Err(read_only().into())
-    }
-
     async fn describe(&self) -> Result<Description, Error> {
         Ok(self.description.clone())
     }
 
-    async fn begin_checkpoint(&self, _: Option<JournalId>, _: u64) -> Result<JournalId, Error> {
-        Err(read_only().into())
-    }
-
-    async fn finish_checkpoint(&self, _: JournalId, _: Registered) -> Result<(), Error> {
-        Err(read_only().into())
-    }
-
-    fn checkpoint(&self, id: JournalId) -> Arc<dyn Journal> {
+    fn read_checkpoint(&self, id: JournalId) -> Arc<dyn ReadJournal> {
         let entries = self.archive.checkpoint(self.timeline, Position(id.0));
         // A checkpoint is a journal of its own, whose entries (pieces) begin at position 1. Its tail is left unbounded,
         // because the reader knows the end from the checkpoint's metadata.

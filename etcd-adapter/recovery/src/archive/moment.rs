@@ -14,7 +14,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, ensure};
 use futures::StreamExt;
-use journal_client::{Journal, Run, Tail};
+use journal_client::{ReadJournal, Run, Tail};
 use proto::Position;
 
 use crate::archive::journal::bounds;
@@ -189,7 +189,7 @@ pub async fn end_in_archive(archive: &Archive, contents: &Contents, moment: Mome
 }
 
 /// Finds where a moment ends in a running or closed journal.
-pub async fn end_in_journal(journal: &dyn Journal, moment: Moment) -> anyhow::Result<End> {
+pub async fn end_in_journal(journal: &dyn ReadJournal, moment: Moment) -> anyhow::Result<End> {
     let Tail { start, tail, .. } = bounds(journal).await?;
     let mut search = Search::new(moment, tail)?;
     let mut next = match moment {
@@ -208,7 +208,7 @@ pub async fn end_in_journal(journal: &dyn Journal, moment: Moment) -> anyhow::Re
 
 #[cfg(test)]
 pub mod tests {
-    use journal_client::{Entry, MemoryJournal};
+    use journal_client::{Entry, Journal, MemoryJournal};
 
     use super::*;
 

@@ -522,7 +522,7 @@ impl Contents {
 mod tests {
     use std::os::unix::fs::MetadataExt;
 
-    use journal_client::{Entry, Journal, MemoryJournal, TailEntry};
+    use journal_client::{Entry, MemoryJournal, ReadJournal, TailEntry};
 
     use super::*;
 

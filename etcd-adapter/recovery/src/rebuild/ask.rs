@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::join_all;
 use journal_client::transport::check_address;
-use journal_client::{Description, Error, Journal, Reason, RetiredJournal};
+use journal_client::{Description, Error, ReadJournal, Reason, RetiredJournal};
 use proto::Lineage;
 use tokio::time::{Instant, timeout};
 

@@ -33,7 +33,7 @@ use crate::transfer::{self, Content, Destination};
 use anyhow::Context;
 use async_trait::async_trait;
 use humantime::format_duration;
-use journal_client::{Cluster, FillingKind, Journal, JournalIdentity, NamedNode, Superseded};
+use journal_client::{Cluster, FillingKind, JournalIdentity, NamedNode, ReadJournal, Superseded};
 use proto::{JournalName, Position};
 use tokio::time::{Instant, sleep, timeout};
 

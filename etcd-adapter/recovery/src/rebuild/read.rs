@@ -12,9 +12,7 @@ use etcd_file::{Reader, Tail as Wal};
 use etcd_replica::env::{Drive, Env, Hashes, InMemory};
 use etcd_replica::summary::{known_adapters, reported_ms};
 use futures::{StreamExt, TryStreamExt};
-use journal_client::{
-    AppendError, Appender, Description, Entry, Error, Journal, JournalIdentity, Registered, Tail, TailStream,
-};
+use journal_client::{Description, Error, JournalIdentity, ReadJournal, Tail, TailStream};
 use proto::{JournalId, Position};
 use tokio::sync::Notify;
 use tokio::time::timeout;
@@ -100,7 +98,7 @@ impl Rebuilder {
     /// get new revisions.
     pub(super) async fn read_log(
         &self,
-        (log, committed): (Arc<dyn Journal>, Position),
+        (log, committed): (Arc<dyn ReadJournal>, Position),
         source: Source,
         survey: &Survey,
         env: &Env,
@@ -121,7 +119,7 @@ impl Rebuilder {
     /// admission tells it from a resent copy, and two logs with the same entry have the same prefix.
     async fn compare_with_archive(
         &self,
-        log: &dyn Journal,
+        log: &dyn ReadJournal,
         history: &Description,
         survey: &Survey,
     ) -> anyhow::Result<Position> {
@@ -150,7 +148,7 @@ impl Rebuilder {
 ///
 /// Also returns the revision at `verified`.
 pub(super) async fn replay_through(
-    log: Arc<dyn Journal>,
+    log: Arc<dyn ReadJournal>,
     witnesses: &[(Place, Position, u128)],
     verified: Position,
     env: &Env,
@@ -167,7 +165,7 @@ pub(super) async fn replay_through(
 
 /// Replays a journal. Fails if no entries arrive for `stall_max`, because a replay retries a failed read for ever.
 async fn replay(
-    journal: Arc<dyn Journal>,
+    journal: Arc<dyn ReadJournal>,
     history: &Description,
     env: &Env,
     stall_max: Duration,
@@ -184,20 +182,12 @@ async fn replay(
 
 /// A journal that reports each run of entries that it delivers, also those of its checkpoints.
 struct Watched {
-    journal: Arc<dyn Journal>,
+    journal: Arc<dyn ReadJournal>,
     arrived: Arc<Notify>,
 }
 
 #[async_trait]
-impl Journal for Watched {
-    async fn append(&self, entry: Entry) -> Result<Position, AppendError> {
-        self.journal.append(entry).await
-    }
-
-    async fn appender(&self) -> Result<Box<dyn Appender>, Error> {
-        self.journal.appender().await
-    }
-
+impl ReadJournal for Watched {
     async fn tail(&self, from: Position) -> Result<TailStream, Error> {
         let arrived = self.arrived.clone();
         Ok(self.journal.tail(from).await?.inspect_ok(move |_| arrived.notify_one()).boxed())
@@ -207,23 +197,11 @@ impl Journal for Watched {
         self.journal.check_tail().await
     }
 
-    async fn trim(&self, before: Position) -> Result<Position, Error> {
-        self.journal.trim(before).await
-    }
-
     async fn describe(&self) -> Result<Description, Error> {
         self.journal.describe().await
     }
 
-    async fn begin_checkpoint(&self, replaces: Option<JournalId>, bytes_max: u64) -> Result<JournalId, Error> {
-        self.journal.begin_checkpoint(replaces, bytes_max).await
-    }
-
-    async fn finish_checkpoint(&self, id: JournalId, checkpoint: Registered) -> Result<(), Error> {
-        self.journal.finish_checkpoint(id, checkpoint).await
-    }
-
-    fn checkpoint(&self, id: JournalId) -> Arc<dyn Journal> {
-        Arc::new(Watched { journal: self.journal.checkpoint(id), arrived: self.arrived.clone() })
+    fn read_checkpoint(&self, id: JournalId) -> Arc<dyn ReadJournal> {
+        Arc::new(Watched { journal: self.journal.read_checkpoint(id), arrived: self.arrived.clone() })
     }
 }

@@ -3,7 +3,7 @@
 use crate::transfer::remote::Unheard;
 use etcd_replica::summary::Summary;
 use etcd_state::command::{Command, EntryBody, Hello, LEVEL, Put, encode};
-use journal_client::{Description, Entry, Error, MemoryJournal, NamedNode, NodeStatus, RetiredDirectory};
+use journal_client::{Description, Entry, Error, Journal, MemoryJournal, NamedNode, NodeStatus, RetiredDirectory};
 use proto::journal::{GroupStatus, JournalInfo, Members, SeenLeader, Voters};
 use proto::{JournalId, Lineage};
 
@@ -177,7 +177,7 @@ fn nothing_is_lost_only_if_every_known_adapter_says_so() {
 }
 
 /// A log in which two adapters say hello. The second then puts `first`, and the first puts the keys `later`.
-async fn log_with(first: &'static str, later: &[&'static str]) -> Arc<dyn Journal> {
+async fn log_with(first: &'static str, later: &[&'static str]) -> Arc<dyn ReadJournal> {
     let journal = MemoryJournal::new(NAME);
     let mut producers = Vec::new();
     for nonce in [1, 2] {
@@ -197,7 +197,7 @@ async fn log_with(first: &'static str, later: &[&'static str]) -> Arc<dyn Journa
 /// Both longer logs have the adapter's last entry at the adapter's position, because that entry was resent.
 #[tokio::test]
 async fn a_log_with_the_same_entry_after_another_prefix_is_skipped() {
-    let replay = async |log: Arc<dyn Journal>, witnesses: &[(Place, Position, u128)]| {
+    let replay = async |log: Arc<dyn ReadJournal>, witnesses: &[(Place, Position, u128)]| {
         let replayed = replay_through(log, witnesses, Position::NONE, &Work::in_memory().env, PATIENCE).await;
         replayed.map(|(content, _)| content)
     };

@@ -6,7 +6,7 @@
 
 use anyhow::{Context, ensure};
 use journal_client::{
-    Cluster, Description, Error, Filling, FillingKind, Journal, NewFilling, Published, Stage, TrimPolicy,
+    Cluster, Description, Error, Filling, FillingKind, NewFilling, Published, ReadJournal, Stage, TrimPolicy,
 };
 use proto::{JournalName, Position};
 

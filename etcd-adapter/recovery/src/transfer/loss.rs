@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use etcd_state::command::{AuthCommand, Command, decode};
 use futures::StreamExt;
-use journal_client::{Cluster, Description, Journal};
+use journal_client::{Cluster, Description, ReadJournal};
 use proto::{JournalName, Position};
 use tokio::time::timeout;
 

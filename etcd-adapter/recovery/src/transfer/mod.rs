@@ -35,7 +35,7 @@ use etcd_state::command::{Command, EntryBody, Hello, LEVEL, Put};
 use etcd_state::mvcc::{
     At, ContentHash, HashKv, KvHash, Member, MetaKey, Outcome, Refusal, Restore, Revision, Row, State, apply, etcd_row,
 };
-use journal_client::{Description, Entry, Journal, JournalIdentity, Registered};
+use journal_client::{Description, Entry, Journal, JournalIdentity, ReadJournal, Registered};
 use proto::{Lineage, Position};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::yield_now;
@@ -217,7 +217,7 @@ impl Content {
     pub async fn replay(
         config: &Config,
         env: &Env,
-        journal: Arc<dyn Journal>,
+        journal: Arc<dyn ReadJournal>,
         history: &Description,
     ) -> anyhow::Result<Content> {
         let (store, state, _) = replay_once(config, env, journal, history).await?;

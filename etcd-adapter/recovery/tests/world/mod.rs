@@ -16,7 +16,7 @@ use etcd_replica::auth::Credentials;
 use etcd_replica::config::Config;
 use etcd_server::adapter::Adapter;
 use futures::FutureExt;
-use journal_client::{Journal, MemoryJournal};
+use journal_client::{MemoryJournal, ReadJournal};
 use proto::Position;
 use proto::etcd::{PutRequest, RangeRequest};
 use tempfile::TempDir;

@@ -17,7 +17,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use futures::{FutureExt, StreamExt};
-use journal_client::{Journal, Run, TailEntry, TailError};
+use journal_client::{ReadJournal, Run, TailEntry, TailError};
 use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
 use proto::{NodeId, Position, Trouble};
 use tokio::time::{Instant, sleep};
@@ -263,7 +263,7 @@ impl Applier {
     }
 
     /// Applies entries until `target` is reached, or until an entry is above this program's feature level.
-    pub async fn catch_up(&mut self, journal: &dyn Journal, target: Position) -> Result<(), Fatal> {
+    pub async fn catch_up(&mut self, journal: &dyn ReadJournal, target: Position) -> Result<(), Fatal> {
         while self.view.applied() < target && self.apply_status.lock().stopped_by_level.is_none() {
             self.follow(journal, Some(target)).await?;
         }
@@ -276,7 +276,7 @@ impl Applier {
     }
 
     /// Applies entries as they arrive, until `stop` is cancelled.
-    pub async fn run(mut self, journal: Arc<dyn Journal>, stop: CancellationToken) -> Result<(), Fatal> {
+    pub async fn run(mut self, journal: Arc<dyn ReadJournal>, stop: CancellationToken) -> Result<(), Fatal> {
         let follow = async {
             loop {
                 self.follow(&*journal, None).await?;
@@ -302,7 +302,7 @@ impl Applier {
     }
 
     /// Reads one tail stream to its end.
-    async fn follow(&mut self, journal: &dyn Journal, target: Option<Position>) -> Result<(), Fatal> {
+    async fn follow(&mut self, journal: &dyn ReadJournal, target: Option<Position>) -> Result<(), Fatal> {
         let applied = self.view.applied();
         let mut tail = match journal.tail(applied).await {
             Ok(tail) => tail,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use futures::StreamExt;
-use journal_client::{AppendError, Appender, Description, Entry, Error, Journal, Registered, Tail, TailStream};
+use journal_client::{Description, Error, ReadJournal, Tail, TailStream};
 use proto::{JournalId, Position};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -18,27 +18,19 @@ const RUNS_AHEAD: usize = 16;
 
 /// Reads the tail on one runtime, for a reader on another.
 pub struct JournalSource {
-    journal: Arc<dyn Journal>,
+    journal: Arc<dyn ReadJournal>,
     connections: Handle,
 }
 
 impl JournalSource {
     /// Call this on the runtime that should run the journal's connections.
-    pub fn new(journal: Arc<dyn Journal>) -> JournalSource {
+    pub fn new(journal: Arc<dyn ReadJournal>) -> JournalSource {
         JournalSource { journal, connections: Handle::current() }
     }
 }
 
 #[async_trait]
-impl Journal for JournalSource {
-    async fn append(&self, entry: Entry) -> Result<Position, AppendError> {
-        self.journal.append(entry).await
-    }
-
-    async fn appender(&self) -> Result<Box<dyn Appender>, Error> {
-        self.journal.appender().await
-    }
-
+impl ReadJournal for JournalSource {
     async fn tail(&self, from: Position) -> Result<TailStream, Error> {
         let (runs, ahead) = mpsc::channel(RUNS_AHEAD);
         let journal = self.journal.clone();
@@ -65,23 +57,11 @@ impl Journal for JournalSource {
         self.journal.check_tail().await
     }
 
-    async fn trim(&self, before: Position) -> Result<Position, Error> {
-        self.journal.trim(before).await
-    }
-
     async fn describe(&self) -> Result<Description, Error> {
         self.journal.describe().await
     }
 
-    async fn begin_checkpoint(&self, replaces: Option<JournalId>, bytes_max: u64) -> Result<JournalId, Error> {
-        self.journal.begin_checkpoint(replaces, bytes_max).await
-    }
-
-    async fn finish_checkpoint(&self, id: JournalId, checkpoint: Registered) -> Result<(), Error> {
-        self.journal.finish_checkpoint(id, checkpoint).await
-    }
-
-    fn checkpoint(&self, id: JournalId) -> Arc<dyn Journal> {
-        self.journal.checkpoint(id)
+    fn read_checkpoint(&self, id: JournalId) -> Arc<dyn ReadJournal> {
+        self.journal.read_checkpoint(id)
     }
 }

@@ -1,5 +1,5 @@
 use bytes::Bytes;
-use journal_client::{Checkpoint, Description, Entry, Fate, MemoryJournal, Reason, Registered, Tail};
+use journal_client::{Checkpoint, Description, Entry, Fate, Journal, MemoryJournal, Reason, Registered, Tail};
 use proto::JournalId;
 
 use super::maintenance::{FORGET_STEPS, REST_MIN};

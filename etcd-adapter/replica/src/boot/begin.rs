@@ -19,7 +19,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use etcd_state::mvcc::State;
 use futures::StreamExt;
-use journal_client::{Description, Error, Journal, Registered, Tail, TailError};
+use journal_client::{Description, Error, ReadJournal, Registered, Tail, TailError};
 use proto::{JournalId, Position, Trouble};
 use tokio::time::sleep;
 
@@ -47,7 +47,7 @@ enum Local {
 /// Finds the position from which an adapter without a store would begin. This is the position of the newest checkpoint.
 /// If there is no checkpoint but the journal still has its first entry, it is `Position::NONE`. Returns `None` if there
 /// is neither, because such an adapter could not begin at all.
-pub async fn newest(journal: &dyn Journal) -> Result<Option<Position>, Error> {
+pub async fn newest(journal: &dyn ReadJournal) -> Result<Option<Position>, Error> {
     let newest = registered(journal.describe().await?).map(|(_, checkpoint)| checkpoint.position).max();
     let is_whole = is_whole(journal.check_tail().await?.start);
     Ok(newest.or(is_whole.then_some(Position::NONE)))
@@ -59,7 +59,7 @@ fn registered(description: Description) -> impl Iterator<Item = (JournalId, Regi
 
 /// What an adapter needs at a start to find and load its state.
 pub struct Sources<'a> {
-    pub journal: &'a Arc<dyn Journal>,
+    pub journal: &'a Arc<dyn ReadJournal>,
     pub description: &'a Description,
     pub data_directory: Arc<dyn DataDirectory>,
     pub drive: Drive,
@@ -219,7 +219,7 @@ impl Sources<'_> {
     async fn load(&self, id: JournalId, checkpoint: Registered, new: Store) -> Result<State, CheckpointError> {
         let Registered { position, bytes, .. } = checkpoint;
         tracing::info!(%position, bytes, "loading a checkpoint");
-        let (journal, pieces) = (journal_key(self.description), self.journal.checkpoint(id));
+        let (journal, pieces) = (journal_key(self.description), self.journal.read_checkpoint(id));
         let loading = Arc::new(Loading::new(position, bytes));
         let loaded = load::load(pieces, checkpoint, new, journal, self.drive, &loading);
         let (origin, state) = self.progress.follow(Step::Loading(loading.clone()), loaded).await?;
@@ -304,7 +304,7 @@ pub(super) async fn open<T: Send + 'static>(
 }
 
 /// Waits until the journal answers, and returns its tail.
-pub async fn tail_of(journal: &dyn Journal) -> Tail {
+pub async fn tail_of(journal: &dyn ReadJournal) -> Tail {
     ask("tail", || journal.check_tail()).await
 }
 

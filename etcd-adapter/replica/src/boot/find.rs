@@ -12,7 +12,8 @@ use anyhow::{Context, bail};
 use etcd_state::mvcc::State;
 use futures::StreamExt;
 use journal_client::{
-    Cluster, Description, Error, Journal, JournalIdentity, MemoryJournal, Reason, Settings, TailFrom, TcpConnector,
+    Cluster, Description, Error, Journal, JournalIdentity, MemoryJournal, ReadJournal, Reason, Settings, TailFrom,
+    TcpConnector,
 };
 use proto::{Position, Trouble};
 use tokio::time::sleep;
@@ -307,7 +308,7 @@ pub(super) fn check_continues(record: &Record, description: &Description) -> Res
 }
 
 /// Whether a journal has never had an entry. Its tail does not show that, because Raft's own records take positions.
-pub async fn is_unused(journal: &dyn Journal) -> Result<bool, Error> {
+pub async fn is_unused(journal: &dyn ReadJournal) -> Result<bool, Error> {
     let tail = journal.check_tail().await?;
     if !is_whole(tail.start) {
         return Ok(false);

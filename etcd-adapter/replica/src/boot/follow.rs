@@ -82,7 +82,7 @@ impl Sources<'_> {
 
     async fn closed_journal_holds(&self, old: &SetAside) -> bool {
         // `checkpoint` opens any journal of the same nodes by its id.
-        let Ok(closed) = self.journal.checkpoint(old.record.id).describe().await else { return false };
+        let Ok(closed) = self.journal.read_checkpoint(old.record.id).describe().await else { return false };
         closed.closed && old.record.is_of(&closed) && old.last.is_some_and(|last| last < closed.tail)
     }
 }

@@ -21,7 +21,7 @@ use etcd_state::checkpoint::{Decoder, Item, Manifest, Unreadable};
 use etcd_state::command::wire::Malformed;
 use etcd_state::mvcc::{ContentHash, MetaKey, Restore, Row, State, Unusable};
 use futures::StreamExt;
-use journal_client::{Error, Journal, Reason, Registered, TailError, TailStream};
+use journal_client::{Error, ReadJournal, Reason, Registered, TailError, TailStream};
 use proto::Position;
 use tokio::time::{sleep, timeout};
 
@@ -77,7 +77,7 @@ pub enum Mismatch {
 /// Fills `store` from a checkpoint. The store must be empty, and nothing else may use it. `journal` is the hash that
 /// identifies the adapters' journal. `pieces` is the checkpoint's own journal, which holds the checkpoint's pieces.
 pub async fn load(
-    pieces: Arc<dyn Journal>,
+    pieces: Arc<dyn ReadJournal>,
     checkpoint: Registered,
     store: Store,
     journal: u64,

@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use journal_client::{Description, Journal, TrimPolicy};
+use journal_client::{Description, ReadJournal, TrimPolicy};
 use proto::Position;
 
 use crate::boot::progress::Progress;
@@ -78,7 +78,7 @@ pub fn check_policy(description: &Description, state: &State) -> anyhow::Result<
 pub async fn boot(
     config: &Config,
     env: &Env,
-    journal: &Arc<dyn Journal>,
+    journal: &Arc<dyn ReadJournal>,
     description: &Description,
     progress: &Progress,
 ) -> anyhow::Result<Boot> {
@@ -145,7 +145,7 @@ pub fn journal_key(description: &Description) -> u64 {
 /// Deletes the local store, so that the next start fills another one. First asks the journal whether a new store can be
 /// filled, from a checkpoint or from the first entry. If the journal does not confirm this, returns an error and keeps
 /// the store.
-pub async fn drop_store(config: &Config, env: &Env, journal: &dyn Journal) -> anyhow::Result<()> {
+pub async fn drop_store(config: &Config, env: &Env, journal: &dyn ReadJournal) -> anyhow::Result<()> {
     check_refills(journal).await?;
     STORES_DROPPED.fetch_add(1, Ordering::Relaxed);
     delete(&*data_directory(config, env), |data_directory| data_directory.discard()).await
@@ -154,7 +154,7 @@ pub async fn drop_store(config: &Config, env: &Env, journal: &dyn Journal) -> an
 /// Empties the data directory of a member that was removed, because kubeadm needs an empty directory to add the machine
 /// again. Keeps everything unless the journal confirms that it can fill a store, because the store might otherwise be
 /// the last copy.
-pub async fn leave(config: &Config, env: &Env, journal: &dyn Journal) {
+pub async fn leave(config: &Config, env: &Env, journal: &dyn ReadJournal) {
     let left = async {
         check_refills(journal).await?;
         delete(&*data_directory(config, env), |data_directory| data_directory.clear()).await
@@ -164,7 +164,7 @@ pub async fn leave(config: &Config, env: &Env, journal: &dyn Journal) {
     }
 }
 
-async fn check_refills(journal: &dyn Journal) -> anyhow::Result<()> {
+async fn check_refills(journal: &dyn ReadJournal) -> anyhow::Result<()> {
     let newest = tokio::time::timeout(ANSWER_MAX, newest(journal)).await;
     if newest.context("the journal did not report its checkpoints and start in time")??.is_none() {
         bail!("the journal has neither its first entry nor a checkpoint: nothing could fill the store anew");

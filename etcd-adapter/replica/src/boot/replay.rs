@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use journal_client::{Description, Journal, Tail};
+use journal_client::{Description, Journal, ReadJournal, Tail};
 use proto::{Position, Trouble};
 use tokio::time::{Instant, sleep};
 
@@ -47,7 +47,7 @@ pub struct ReplayedReplica {
     pub tail: Tail,
     /// The same journal, for apply to read. In production it is a [`JournalSource`], which passes the entries to
     /// apply's thread.
-    pub entries: Arc<dyn Journal>,
+    pub entries: Arc<dyn ReadJournal>,
 }
 
 /// Opens the store and applies the entries that it lacks, until the state matches the journal's history.
@@ -60,14 +60,15 @@ pub async fn replay(
     progress: &Progress,
     worker: &Worker,
 ) -> anyhow::Result<ReplayedReplica> {
-    let entries: Arc<dyn Journal> = match env.drive {
+    let entries: Arc<dyn ReadJournal> = match env.drive {
         Drive::Threads => Arc::new(JournalSource::new(journal.clone())),
         Drive::Tasks => journal.clone(),
     };
+    let reader: Arc<dyn ReadJournal> = journal.clone();
     let mut gaps = 0;
     loop {
         let Boot { cluster_id, store, state, store_space, served_position } =
-            boot::boot(config, env, &journal, &description, progress).await?;
+            boot::boot(config, env, &reader, &description, progress).await?;
         let dispute = store.origin()?.and_then(|origin| origin.dispute);
         let mut applier = Applier::new(state, store, boot::journal_key(&description), env.drive);
         applier.metrics = metrics.clone();
@@ -118,7 +119,7 @@ pub struct Findings {
 pub async fn replay_once(
     config: &Config,
     env: &Env,
-    journal: Arc<dyn Journal>,
+    journal: Arc<dyn ReadJournal>,
     history: &Description,
 ) -> anyhow::Result<(Store, State, Findings)> {
     let description = journal.describe().await?;
@@ -128,7 +129,7 @@ pub async fn replay_once(
     applier.check_against(history);
     applier.note_hashes(env.hashes.clone());
     let target = journal.check_tail().await?.tail;
-    let (entries, worker): (Arc<dyn Journal>, _) =
+    let (entries, worker): (Arc<dyn ReadJournal>, _) =
         (Arc::new(JournalSource::new(journal)), Worker::begin(env.drive, "apply")?);
     let step = Step::Replaying(Arc::new(Replay::new(&applier, target)));
     let applier = Progress::default().follow(step, catch_up(applier, &entries, target, &worker)).await?;
@@ -151,7 +152,7 @@ async fn enter_generation(
     clock: &WallClock,
     (mut applier, mut tail): (Applier, Tail),
     journal: &Arc<dyn Journal>,
-    entries: &Arc<dyn Journal>,
+    entries: &Arc<dyn ReadJournal>,
     worker: &Worker,
 ) -> anyhow::Result<(Applier, Tail)> {
     while applier.view.with_state(State::generation) < generation {
@@ -173,7 +174,7 @@ async fn catch_up_until_undisputed(
     config: &Config,
     env: &Env,
     journal: &Arc<dyn Journal>,
-    entries: &Arc<dyn Journal>,
+    entries: &Arc<dyn ReadJournal>,
     progress: &Progress,
     worker: &Worker,
 ) -> anyhow::Result<Result<(Applier, Tail), Dispute>> {
@@ -224,7 +225,7 @@ async fn catch_up_until_undisputed(
 /// Applies up to `target` on apply's own thread, because it may take long.
 async fn catch_up(
     mut applier: Applier,
-    entries: &Arc<dyn Journal>,
+    entries: &Arc<dyn ReadJournal>,
     target: Position,
     worker: &Worker,
 ) -> anyhow::Result<Applier> {

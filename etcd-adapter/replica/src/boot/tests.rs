@@ -1,7 +1,7 @@
 use std::io;
 use std::path::Path;
 
-use journal_client::{Entry, MemoryJournal};
+use journal_client::{Entry, Journal, MemoryJournal};
 use parking_lot::Mutex;
 
 use self::checkpoint::Checkpoints;
@@ -81,7 +81,7 @@ async fn begin(
     journal: &MemoryJournal,
     description: &Description,
 ) -> anyhow::Result<(Store, State)> {
-    let (journal, progress): (Arc<dyn Journal>, _) = (Arc::new(journal.clone()), Progress::default());
+    let (journal, progress): (Arc<dyn ReadJournal>, _) = (Arc::new(journal.clone()), Progress::default());
     let (drive, served, store_space) = (Drive::Tasks, Position::NONE, None);
     Sources { journal: &journal, description, data_directory, drive, progress: &progress, served, store_space }
         .begin()

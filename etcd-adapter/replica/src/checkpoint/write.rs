@@ -126,7 +126,7 @@ impl Writer {
         let unfinished = description.checkpoints.iter().find(|it| it.registered.is_none());
         // A checkpoint with a `bytes_max` of 0 has no writer, so it may be replaced at once.
         if let Some(id) = unfinished.filter(|it| it.bytes_max > 0).map(|it| it.id) {
-            let tail = self.journal.checkpoint(id).check_tail().await.ok().map(|it| it.tail);
+            let tail = self.journal.read_checkpoint(id).check_tail().await.ok().map(|it| it.tail);
             if !schedule.is_abandoned(id, tail, Instant::now()) {
                 return Ok(None);
             }
@@ -151,7 +151,7 @@ impl Writer {
         let Some((id, newest)) = journal.checkpoints.iter().rev().find_map(|it| Some((it.id, it.registered?))) else {
             return Some(self.view.with_state(plain_bytes));
         };
-        let mut runs = self.journal.checkpoint(id).tail(Position(newest.end.0.checked_sub(1)?)).await.ok()?;
+        let mut runs = self.journal.read_checkpoint(id).tail(Position(newest.end.0.checked_sub(1)?)).await.ok()?;
         let last_piece = loop {
             if let Some(piece) = runs.next().await?.ok()?.entries.into_iter().next() {
                 break piece;

@@ -24,7 +24,7 @@ use etcd_state::command::{Hello, HelloNode};
 use etcd_state::mvcc::{Member, Refusal};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use journal_client::{Cluster, Error, Journal, RemoteJournal};
+use journal_client::{Cluster, Error, Journal, ReadJournal, RemoteJournal};
 use proto::{JournalId, NodeId, Position};
 use tokio::time::{Instant, sleep};
 

@@ -7,7 +7,7 @@ use etcd_replica::env::Drive;
 use etcd_replica::store::{Memory, Store};
 use etcd_state::checkpoint::{Encoder, Manifest};
 use etcd_state::mvcc::{ContentHash, MetaKey, State};
-use journal_client::{Entry, Journal, MemoryJournal, Registered};
+use journal_client::{Entry, Journal, MemoryJournal, ReadJournal, Registered};
 use proto::Position;
 
 /// Applies a journal from its first entry on to a store of its own, and makes checkpoints from that store.

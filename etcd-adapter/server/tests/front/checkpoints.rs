@@ -13,7 +13,7 @@ use etcd_state::checkpoint::{Decoder, Item, Manifest, Unreadable};
 use etcd_state::command::{Command, DeleteRange, Put};
 use etcd_state::mvcc::{At, ContentHash, HashKv, Restore, Row, State};
 use futures::StreamExt;
-use journal_client::{Checkpoint, Fate, Journal, MemoryJournal, Reason, Registered};
+use journal_client::{Checkpoint, Fate, Journal, MemoryJournal, ReadJournal, Reason, Registered};
 use proto::Position;
 use proto::etcd::auth_client::AuthClient;
 use proto::etcd::kv_client::KvClient;

@@ -10,7 +10,7 @@ use etcd_replica::config::Config;
 use etcd_replica::env::{Env, WallClock};
 use etcd_server::adapter::Adapter;
 use etcd_state::command::{Command, EntryBody, Hello, Put, StatusReport, encode};
-use journal_client::{Entry, Journal, MemoryJournal};
+use journal_client::{Entry, Journal, MemoryJournal, ReadJournal};
 use proto::Position;
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::lease_client::LeaseClient;

@@ -11,8 +11,8 @@ use etcd_state::checkpoint::Manifest;
 use etcd_state::command::{Command, decode, encode};
 use futures::StreamExt;
 use journal_client::{
-    AppendError, Appender, Description, Entry, Error, Journal, MemoryJournal, Reason, Refusal, Registered, Run, Tail,
-    TailStream, Ticket, TrimPolicy,
+    AppendError, Appender, Description, Entry, Error, Journal, MemoryJournal, ReadJournal, Reason, Refusal, Registered,
+    Run, Tail, TailStream, Ticket, TrimPolicy,
 };
 use parking_lot::Mutex;
 use proto::{JournalId, Position};
@@ -158,27 +158,7 @@ impl FaultyJournal {
 }
 
 #[async_trait]
-impl Journal for FaultyJournal {
-    /// Adapters use this method only for the pieces of checkpoints.
-    async fn append(&self, mut entry: Entry) -> Result<Position, AppendError> {
-        let is_manifest = Manifest::decode(&entry.payload).is_ok_and(|manifest| manifest.is_some());
-        self.reach_step(if is_manifest { Step::Manifest } else { Step::Piece }).await;
-        let takes = *self.piece_takes.lock();
-        sleep(takes).await;
-        if self.corrupts_piece.swap(false, Ordering::SeqCst) {
-            let mut piece = entry.payload.to_vec();
-            piece[entry.payload.len() / 2] ^= 1;
-            entry = Entry::new(piece);
-        }
-        self.journal.append(entry).await
-    }
-
-    async fn appender(&self) -> Result<Box<dyn Appender>, Error> {
-        self.wait_while_held().await;
-        let inner = self.journal.appender().await?;
-        Ok(Box::new(Stream { faulty: self.clone(), inner }))
-    }
-
+impl ReadJournal for FaultyJournal {
     async fn tail(&self, from: Position) -> Result<TailStream, Error> {
         self.wait_while_held().await;
         let faulty = self.clone();
@@ -210,13 +190,40 @@ impl Journal for FaultyJournal {
         }
     }
 
-    async fn trim(&self, before: Position) -> Result<Position, Error> {
-        self.journal.trim(before).await
-    }
-
     async fn describe(&self) -> Result<Description, Error> {
         let policy = if self.any_trim.load(Ordering::SeqCst) { TrimPolicy::Free } else { TrimPolicy::Checkpointed };
         Ok(Description { policy, ..self.journal.describe().await? })
+    }
+
+    fn read_checkpoint(&self, id: JournalId) -> Arc<dyn ReadJournal> {
+        self.checkpoint(id)
+    }
+}
+
+#[async_trait]
+impl Journal for FaultyJournal {
+    /// Adapters use this method only for the pieces of checkpoints.
+    async fn append(&self, mut entry: Entry) -> Result<Position, AppendError> {
+        let is_manifest = Manifest::decode(&entry.payload).is_ok_and(|manifest| manifest.is_some());
+        self.reach_step(if is_manifest { Step::Manifest } else { Step::Piece }).await;
+        let takes = *self.piece_takes.lock();
+        sleep(takes).await;
+        if self.corrupts_piece.swap(false, Ordering::SeqCst) {
+            let mut piece = entry.payload.to_vec();
+            piece[entry.payload.len() / 2] ^= 1;
+            entry = Entry::new(piece);
+        }
+        self.journal.append(entry).await
+    }
+
+    async fn appender(&self) -> Result<Box<dyn Appender>, Error> {
+        self.wait_while_held().await;
+        let inner = self.journal.appender().await?;
+        Ok(Box::new(Stream { faulty: self.clone(), inner }))
+    }
+
+    async fn trim(&self, before: Position) -> Result<Position, Error> {
+        self.journal.trim(before).await
     }
 
     async fn begin_checkpoint(&self, replaces: Option<JournalId>, bytes_max: u64) -> Result<JournalId, Error> {

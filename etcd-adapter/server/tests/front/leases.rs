@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etcd_server::adapter::Adapter;
-use journal_client::{Journal, MemoryJournal};
+use journal_client::{MemoryJournal, ReadJournal};
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::lease_client::LeaseClient;
 use proto::etcd::*;

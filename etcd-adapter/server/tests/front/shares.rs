@@ -11,7 +11,7 @@ use etcd_replica::partitions::{COMPACTOR_KEY, KUBERNETES_KEY, TABLE_KEY, Write, 
 use etcd_server::adapter::Adapter;
 use etcd_state::command::decode;
 use futures::StreamExt;
-use journal_client::{Journal, MemoryJournal};
+use journal_client::{MemoryJournal, ReadJournal};
 use proto::Position;
 use proto::authpb::Permission;
 use proto::authpb::permission::Type;

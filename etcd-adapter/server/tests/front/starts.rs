@@ -11,7 +11,7 @@ use etcd_replica::env::{DataDirectory, Env, InMemory};
 use etcd_replica::store::{Store, StoreError};
 use etcd_server::adapter::Adapter;
 use futures::StreamExt;
-use journal_client::{Journal, MemoryJournal, Registered};
+use journal_client::{Journal, MemoryJournal, ReadJournal, Registered};
 use proto::Position;
 use proto::etcd::PutRequest;
 use proto::etcd::kv_client::KvClient;

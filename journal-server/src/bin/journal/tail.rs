@@ -5,7 +5,7 @@ use std::io::Write;
 use anyhow::{Context, bail};
 use clap::ArgGroup;
 use futures::StreamExt;
-use journal_client::{Error, Journal, Reason, Tail, TailEntry, TailError, TailFrom};
+use journal_client::{Error, Journal, ReadJournal, Reason, Tail, TailEntry, TailError, TailFrom};
 use proto::{JournalName, Position};
 
 use crate::connect::Connection;

@@ -1,7 +1,7 @@
 //! `journal trim`: deletes the entries below a position.
 
 use anyhow::Context;
-use journal_client::Journal;
+use journal_client::{Journal, ReadJournal};
 use proto::{JournalName, Position};
 
 use crate::connect::Connection;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use etcd_load::{Outcome, Profile};
 use futures::FutureExt;
-use journal_client::{Description, Journal, Registered, RemoteJournal};
+use journal_client::{Description, ReadJournal, Registered, RemoteJournal};
 use tokio::time::{Instant, sleep};
 
 use super::super::{Comparison, Figure, Plan, Table, median, print_step, range};

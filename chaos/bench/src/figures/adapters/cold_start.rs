@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use etcd_load::Profile;
-use journal_client::Journal;
+use journal_client::ReadJournal;
 use tokio::time::{sleep, timeout};
 
 use super::super::{Comparison, Figure, Plan, Table, list, median, print_step, range};

@@ -9,7 +9,7 @@ use anyhow::{Context, bail, ensure};
 use etcd_load::{Commits, Outcome, Profile};
 use etcd_state::command::{self, Command};
 use futures::StreamExt;
-use journal_client::{Journal, RemoteJournal};
+use journal_client::{ReadJournal, RemoteJournal};
 use tempfile::TempDir;
 
 use super::super::plan::{ADAPTER_WARM_UP, Plan};

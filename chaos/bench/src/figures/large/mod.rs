@@ -11,7 +11,7 @@ use anyhow::{Context, ensure};
 use etcd_load::{LoadPlan, Profile};
 use etcd_replica::config::FORGET_AFTER;
 use etcd_replica::partitions::KUBERNETES_KEY;
-use journal_client::Journal;
+use journal_client::ReadJournal;
 use proto::etcd::{CompactionRequest, PutRequest, RangeRequest};
 use tokio::time::{Instant, sleep, sleep_until};
 

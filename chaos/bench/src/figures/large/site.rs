@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use futures::{StreamExt, TryStreamExt, stream};
-use journal_client::{Journal, Registered, RemoteJournal};
+use journal_client::{ReadJournal, Registered, RemoteJournal};
 use local_cluster::{Adapter, AdapterOptions, Cluster, Options, get, procfs, tempdir_in_memory};
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::{PutRequest, RangeRequest, RequestOp, TxnRequest, request_op};

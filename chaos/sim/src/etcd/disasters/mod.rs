@@ -21,7 +21,7 @@ use anyhow::Context;
 use bytes::Bytes;
 use etcd_replica::env::{DataDirectory, InMemory, WallClock};
 use etcd_state::mvcc::{At, Revision};
-use journal_client::{Description, Journal, TrimPolicy};
+use journal_client::{Description, ReadJournal, TrimPolicy};
 use local_cluster::check::Verdict;
 use proto::JournalName;
 use rand::Rng;

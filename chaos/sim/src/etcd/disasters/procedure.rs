@@ -9,7 +9,7 @@ use bytes::Bytes;
 use etcd_recovery::archive::moment::Moment;
 use etcd_replica::boot::find;
 use etcd_replica::env::DataDirectory;
-use journal_client::{Description, FillingKind, Journal, JournalIdentity};
+use journal_client::{Description, FillingKind, JournalIdentity, ReadJournal};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::sources::{Kill, Source};

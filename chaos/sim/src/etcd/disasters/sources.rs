@@ -20,7 +20,7 @@ use etcd_recovery::restore::{choose, restore};
 use etcd_recovery::transfer::{Content, Destination};
 use etcd_replica::env::{DataDirectory, Drive, Env, InMemory};
 use etcd_replica::store::Store;
-use journal_client::{FillingKind, Journal, Stage};
+use journal_client::{FillingKind, Journal, ReadJournal, Stage};
 use journal_log::disk::fault::FaultDisk;
 use journal_server::salvage::salvage;
 use proto::Position;

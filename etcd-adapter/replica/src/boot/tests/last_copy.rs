@@ -1,6 +1,6 @@
 //! Which stores a start keeps, and which journals it follows.
 
-use journal_client::{AppendError, Appender, Error, FilledFrom, Registered, Tail, TailStream};
+use journal_client::{Error, FilledFrom, Tail, TailStream};
 use proto::{JournalId, Lineage};
 
 use super::*;
@@ -117,15 +117,7 @@ struct Beside {
 }
 
 #[async_trait::async_trait]
-impl Journal for Beside {
-    async fn append(&self, entry: Entry) -> Result<Position, AppendError> {
-        self.journal.append(entry).await
-    }
-
-    async fn appender(&self) -> Result<Box<dyn Appender>, Error> {
-        self.journal.appender().await
-    }
-
+impl ReadJournal for Beside {
     async fn tail(&self, from: Position) -> Result<TailStream, Error> {
         self.journal.tail(from).await
     }
@@ -134,23 +126,11 @@ impl Journal for Beside {
         self.journal.check_tail().await
     }
 
-    async fn trim(&self, before: Position) -> Result<Position, Error> {
-        self.journal.trim(before).await
-    }
-
     async fn describe(&self) -> Result<Description, Error> {
         self.journal.describe().await
     }
 
-    async fn begin_checkpoint(&self, replaces: Option<JournalId>, bytes_max: u64) -> Result<JournalId, Error> {
-        self.journal.begin_checkpoint(replaces, bytes_max).await
-    }
-
-    async fn finish_checkpoint(&self, id: JournalId, checkpoint: Registered) -> Result<(), Error> {
-        self.journal.finish_checkpoint(id, checkpoint).await
-    }
-
-    fn checkpoint(&self, _: JournalId) -> Arc<dyn Journal> {
+    fn read_checkpoint(&self, _: JournalId) -> Arc<dyn ReadJournal> {
         Arc::new(self.other.clone())
     }
 }
@@ -168,7 +148,7 @@ async fn a_kept_store_gives_room_only_if_the_closed_journal_holds_it() {
         if is_closed {
             old.close();
         }
-        let new: Arc<dyn Journal> = Arc::new(Beside { journal: journal("a", 3).await, other: old });
+        let new: Arc<dyn ReadJournal> = Arc::new(Beside { journal: journal("a", 3).await, other: old });
         let store_space = StoreSpace::begin(dir.path(), measure).unwrap();
         let sources = Sources {
             journal: &new,
@@ -188,7 +168,7 @@ async fn a_kept_store_gives_room_only_if_the_closed_journal_holds_it() {
 async fn a_damaged_store_is_kept_if_clients_saw_more_than_the_journal_has() {
     let memory = journal("a", 3).await;
     let (directory, description) = (filled(&memory).await, &memory.describe().await.unwrap());
-    let (journal, progress): (Arc<dyn Journal>, _) = (Arc::new(memory), &Progress::default());
+    let (journal, progress): (Arc<dyn ReadJournal>, _) = (Arc::new(memory), &Progress::default());
     for (served, is_rebuilt) in [(Position(5), false), (Position(4), true)] {
         *directory.trouble.lock() = Some(StoreError::Damaged("a bit".into()));
         let (data_directory, drive) = (directory.clone(), Drive::Tasks);
