@@ -78,7 +78,7 @@ test-machines: ## its last part: installs the release in dist on kubeadm cluster
 soak: prepare ## the randomized tests, for hours: crash cases, simulation seeds, cluster faults
 	@.ci/soak
 
-figures: release ## run every benchmark that has a target, against etcd on the same disk
+figures: release ## measure every figure, against etcd on the same disk
 	@$(RELEASE) --package chaos
 	@chaos/peers/etcd/build
 	@exec "$(TARGET)/release/chaos" figures $(ARGS)

@@ -21,7 +21,7 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run every benchmark that has a target, and write the table.
+    /// Measure every figure, and write the table.
     Figures(commands::figures::Args),
     /// Run a load against an etcd endpoint, or two in turn, and report the results.
     Load(commands::load::Args),

@@ -1,4 +1,4 @@
-//! `chaos figures`: runs every benchmark that has a target.
+//! `chaos figures`: measures every figure.
 
 use std::path::PathBuf;
 use std::process::Command;

@@ -1,5 +1,5 @@
-//! Benchmarks with targets. A figure is one measured value and its target. This module measures the figures and writes
-//! them as a table.
+//! The figures. A figure is one measured value, usually with a target. This module measures the figures and writes them
+//! as a table.
 //!
 //! Each figure has one line in the table, which also says how the figure was measured. A figure that cannot be measured
 //! on this machine counts as skipped, never as passed.

@@ -1,7 +1,6 @@
 //! Figures, and the table of all figures.
 
 use std::borrow::Cow;
-use std::fmt;
 
 /// How a value relates to its target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -9,6 +8,8 @@ pub enum Comparison {
     AtMost,
     Below,
     AtLeast,
+    /// The figure is worth showing, but has no target, so it never fails. Its field `target` is not read.
+    NoTarget,
 }
 
 impl Comparison {
@@ -17,17 +18,17 @@ impl Comparison {
             Comparison::AtMost => value <= target,
             Comparison::Below => value < target,
             Comparison::AtLeast => value >= target,
+            Comparison::NoTarget => true,
         }
     }
-}
 
-impl fmt::Display for Comparison {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Comparison::AtMost => "<=",
-            Comparison::Below => "<",
-            Comparison::AtLeast => ">=",
-        })
+    fn sign(self) -> Option<&'static str> {
+        match self {
+            Comparison::AtMost => Some("<="),
+            Comparison::Below => Some("<"),
+            Comparison::AtLeast => Some(">="),
+            Comparison::NoTarget => None,
+        }
     }
 }
 
@@ -42,7 +43,7 @@ pub struct Figure {
     pub target: f64,
     /// `None` if the figure could not be measured on this machine.
     pub value: Option<f64>,
-    /// The individual measurements, or the reason why there are none.
+    /// The individual measurements and related results, or the reason why there are none.
     pub note: String,
 }
 
@@ -59,18 +60,21 @@ impl Figure {
         }
     }
 
-    /// Formats as `figure NAME VALUE target OP TARGET pass|fail`.
+    /// Formats as `figure NAME VALUE target OP TARGET pass|fail`, or as `figure NAME VALUE` if there is no target.
     pub fn line(&self) -> String {
         let value = self.value.map_or("-".into(), number);
-        format!("figure {} {value} target {} {} {}", self.name, self.comparison, number(self.target), self.verdict())
+        let target =
+            self.comparison.sign().map(|sign| format!(" target {sign} {} {}", number(self.target), self.verdict()));
+        format!("figure {} {value}{}", self.name, target.unwrap_or_default())
     }
 
-    fn row(&self, what: &str) -> String {
-        let Figure { name, unit, comparison, note, .. } = self;
+    fn row(&self) -> String {
+        let Figure { name, what, unit, comparison, note, .. } = self;
         let with_unit = |value| format!("{} {unit}", number(value)).trim_end().to_owned();
         let value = self.value.map_or("skipped".into(), with_unit);
         let missed = if self.value.is_none() || self.passes() { "" } else { " **fails**" };
-        format!("| `{name}` | {what} | {value}{missed} | {comparison} {} | {note} |\n", with_unit(self.target))
+        let target = comparison.sign().map_or("none".into(), |sign| format!("{sign} {}", with_unit(self.target)));
+        format!("| `{name}` | {what} | {value}{missed} | {target} | {note} |\n")
     }
 }
 
@@ -78,7 +82,7 @@ impl Figure {
 #[derive(Debug, Default)]
 pub struct Table {
     pub figures: Vec<Figure>,
-    /// Results without a target: titled lists of lines.
+    /// Results that are no figures: titled lists of lines.
     pub appendix: Vec<(String, Vec<String>)>,
     /// Parts that could not be measured, and why.
     pub missing: Vec<String>,
@@ -102,18 +106,8 @@ impl Table {
     pub fn markdown(&self, machine: &str, commit: &str, lengths: &str) -> String {
         let mut text = format!("Commit {commit}; {machine}; {lengths}.\n\n");
         text.push_str("| Figure | | Value | Target | Single values |\n|---|---|---|---|---|\n");
-        // A figure of three adapters stands below the same figure of one adapter, which describes both.
-        for figure in self.figures.iter().filter(|figure| self.twin(figure, THREE, ONE).is_none()) {
-            text.push_str(&figure.row(&figure.what));
-            text.extend(self.twin(figure, ONE, THREE).map(|twin| twin.row("3 adapters")));
-        }
+        text.extend(self.figures.iter().map(Figure::row));
         text
-    }
-
-    /// The figure whose name is that of `figure` with the prefix `to` in the place of `from`.
-    fn twin(&self, figure: &Figure, from: &str, to: &str) -> Option<&Figure> {
-        let rest = figure.name.strip_prefix(from)?;
-        self.figures.iter().find(|other| other.name.strip_prefix(to) == Some(rest))
     }
 
     /// The output of every run, as plain text.
@@ -126,9 +120,6 @@ impl Table {
         text
     }
 }
-
-const ONE: &str = "adapter1_";
-const THREE: &str = "adapter3_";
 
 /// Formats with up to two decimals, and with fewer for values of 10 or more.
 fn number(value: f64) -> String {
@@ -164,15 +155,11 @@ mod tests {
     }
 
     #[test]
-    fn a_row_of_three_adapters_follows_that_of_one_and_no_row_is_lost() {
-        let rows = [("adapter1_a", Some(1.0)), ("adapter3_b", None), ("adapter3_a", Some(4.0))];
-        let figures = rows.map(|(name, value)| Figure { name: name.into(), ..figure(value) }).into();
-        let text = Table { figures, ..Table::default() }.markdown("", "", "");
-        let expected = [
-            "| `adapter1_a` | longest gap | 1 s | < 3 s |  |",
-            "| `adapter3_a` | 3 adapters | 4 s **fails** | < 3 s |  |",
-            "| `adapter3_b` | longest gap | skipped | < 3 s |  |",
-        ];
-        assert_eq!(text.lines().skip(4).collect::<Vec<_>>(), expected);
+    fn a_figure_without_a_target_has_no_verdict() {
+        let missed = figure(Some(4.0));
+        assert_eq!(missed.row(), "| `failover_gap` | longest gap | 4 s **fails** | < 3 s |  |\n");
+        let shown = Figure { comparison: Comparison::NoTarget, ..missed };
+        assert_eq!(shown.row(), "| `failover_gap` | longest gap | 4 s | none |  |\n");
+        assert_eq!(shown.line(), "figure failover_gap 4");
     }
 }

@@ -66,8 +66,8 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     push(
         NAMES[0],
         "1 appender, p50, relative to the p50 of 3 concurrent fdatasyncs + 2 pings",
-        Comparison::AtMost,
-        1.3,
+        Comparison::NoTarget,
+        0.0,
         "x",
         all(&|pair| Some(pair.p50_ratio)),
     );

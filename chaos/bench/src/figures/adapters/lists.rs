@@ -9,12 +9,17 @@ use super::scene::{Scene, name, side};
 use local_cluster::etcd;
 use local_cluster::kubernetes::{ControlPlane, Intervals, Programs, Storage};
 
-pub const NAMES: [&str; 2] = ["list_own_kind_p99", "list_other_kind_p99"];
+const NAMES: &[&str] = &["list_other_kind_p99", "list_own_kind_p99"];
+
+/// The figures for this number of adapters.
+pub fn names(adapters: usize) -> &'static [&'static str] {
+    if adapters == 1 { &NAMES[..1] } else { NAMES }
+}
 
 /// The prefixes of the driver's result lines, in the order of `NAMES`. The driver is the Go program that sends the
 /// writes and the list requests to the API server.
 const PREFIXES: [&str; 2] =
-    ["consistent lists right after a write of their kind:", "consistent lists right after a write of another kind:"];
+    ["consistent lists right after a write of another kind:", "consistent lists right after a write of their kind:"];
 const COUNT: usize = 400;
 const GRACE: Duration = Duration::from_secs(20);
 
@@ -24,7 +29,7 @@ pub async fn measure(plan: &Plan, adapters: usize, table: &mut Table) -> anyhow:
         Ok(programs) => programs,
         Err(error) => {
             print_step(format!("SKIPPED: {error:#}"));
-            NAMES.iter().enumerate().for_each(|(which, _)| table.push(figure(adapters, which, Vec::new())));
+            (0..names(adapters).len()).for_each(|which| table.push(figure(adapters, which, Vec::new())));
             return Ok(());
         }
     };
@@ -48,7 +53,7 @@ pub async fn measure(plan: &Plan, adapters: usize, table: &mut Table) -> anyhow:
         lines.extend(output.lines().map(|line| format!("etcd: {line}")));
     }
     table.appendix.push((format!("Lists through kube-apiserver, {}", side(adapters)), lines));
-    for (which, values) in p99s.into_iter().enumerate() {
+    for (which, values) in p99s.into_iter().enumerate().take(names(adapters).len()) {
         table.push(figure(adapters, which, values));
     }
     Ok(())
@@ -75,7 +80,7 @@ async fn drive(
 }
 
 fn figure(adapters: usize, which: usize, values: Vec<f64>) -> Figure {
-    let of = ["the listed", "another"][which];
+    let of = ["another", "the listed"][which];
     Figure {
         name: name(adapters, NAMES[which]).into(),
         what: format!(

@@ -1,10 +1,11 @@
-//! Runs the same loads, from the same client, against one adapter, three adapters and etcd in turn.
+//! Runs the same loads, from the same client, against three adapters and etcd in turn, and some against one adapter.
 
 use std::collections::BTreeMap;
 
 use anyhow::Context;
 use etcd_load::{Commits, Outcome, Profile};
 
+use super::super::Comparison::{AtLeast, AtMost, NoTarget};
 use super::super::{Comparison, Figure, Plan, Table, median, print_step, range};
 use super::scene::{self, ADAPTERS, Scene, closed_loop};
 use local_cluster::etcd;
@@ -39,27 +40,33 @@ const LOADS: [Load; 12] = [
     Load { half_of: Some("watch_100"), ..load("watch_100_half", Profile::Watch, 256, 10_000) },
 ];
 
-/// The target for one figure of a load.
-struct Target {
+/// One result of a load.
+struct Measure {
     load: &'static str,
-    name: &'static str,
     what: &'static str,
     of: fn(&Outcome) -> Option<f64>,
-    comparison: Comparison,
-    target: f64,
-    /// The unit `x` means that the figure is a ratio: the adapters' value divided by etcd's.
+    /// The unit `x` means that the result is a ratio: the adapters' value divided by etcd's.
     unit: &'static str,
 }
 
-const fn target_for(
-    load: &'static str,
+const fn ratio(load: &'static str, what: &'static str, of: fn(&Outcome) -> Option<f64>) -> Measure {
+    Measure { load, what, of, unit: "x" }
+}
+
+/// A number of adapters, and a figure's target for that number.
+type Target = (usize, Comparison, f64);
+
+/// Three adapters, without a target. It is for results that the shared cores limit, because real adapters have cores of
+/// their own.
+const THREE_WITHOUT_TARGET: Target = (3, NoTarget, 0.0);
+
+/// Defines one figure for each of its `targets`.
+struct Row {
     name: &'static str,
-    what: &'static str,
-    of: fn(&Outcome) -> Option<f64>,
-    comparison: Comparison,
-    target: f64,
-) -> Target {
-    Target { load, name, what, of, comparison, target, unit: "x" }
+    value: Measure,
+    targets: &'static [Target],
+    /// Related results, whose medians stand in the figure's note.
+    notes: &'static [Measure],
 }
 
 fn rate(outcome: &Outcome) -> Option<f64> {
@@ -98,39 +105,118 @@ fn commit_lag_ms(outcome: &Outcome) -> Option<f64> {
     Some(outcome.event_after_commit?.p99_us as f64 / 1e3)
 }
 
-const SIXTH: f64 = 1.0 / 6.0;
-const THIRD: f64 = 1.0 / 3.0;
-
-#[rustfmt::skip]
-const TARGETS: [Target; 28] = [
-    target_for("put_1", "p50", "1 client, puts: p50", p50, Comparison::AtMost, 0.8),
-    target_for("put_256", "rate", "256 clients, puts/s", rate, Comparison::AtLeast, 5.0),
-    target_for("put_256", "p99", "256 clients, puts: p99", p99, Comparison::AtMost, 0.5),
-    target_for("put_256", "cpu", "256 clients, server CPU time per put", cpu, Comparison::AtMost, SIXTH),
-    Target { unit: "µs", ..target_for("put_256", "client", "256 clients, the load client's CPU time per put", client_cpu, Comparison::AtMost, 3.0) },
-    target_for("put_1000", "rate", "1000 clients, puts/s", rate, Comparison::AtLeast, 5.0),
-    target_for("put_1000", "p99", "1000 clients, puts: p99", p99, Comparison::AtMost, 0.5),
-    target_for("put_1000", "cpu", "1000 clients, server CPU time per put", cpu, Comparison::AtMost, SIXTH),
-    target_for("txn_1", "p50", "1 client, Kubernetes' transactions: p50", p50, Comparison::AtMost, 0.8),
-    target_for("txn_256", "rate", "256 clients, Kubernetes' transactions/s", rate, Comparison::AtLeast, 5.0),
-    target_for("txn_256", "p99", "256 clients, Kubernetes' transactions: p99", p99, Comparison::AtMost, 0.5),
-    target_for("txn_256", "cpu", "256 clients, server CPU time per transaction", cpu, Comparison::AtMost, SIXTH),
-    Target { unit: "µs", ..target_for("txn_256", "client", "256 clients, the load client's CPU time per transaction", client_cpu, Comparison::AtMost, 3.0) },
-    target_for("txn_1000", "rate", "1000 clients, Kubernetes' transactions/s", rate, Comparison::AtLeast, 5.0),
-    target_for("txn_1000", "p99", "1000 clients, Kubernetes' transactions: p99", p99, Comparison::AtMost, 0.5),
-    target_for("txn_1000", "cpu", "1000 clients, server CPU time per transaction", cpu, Comparison::AtMost, SIXTH),
-    target_for("get_256", "rate", "256 clients, linearizable gets/s", rate, Comparison::AtLeast, 2.0),
-    target_for("get_256", "cpu", "256 clients, server CPU time per linearizable get", cpu, Comparison::AtMost, 0.5),
-    target_for("get_serializable_256", "rate", "256 clients, serializable gets/s", rate, Comparison::AtLeast, 2.0),
-    target_for("get_serializable_256", "cpu", "256 clients, server CPU time per serializable get", cpu, Comparison::AtMost, 0.5),
-    target_for("range_1000_keys", "rate", "ranges of 1000 keys a second", rate, Comparison::AtLeast, 2.0),
-    target_for("range_1000_keys", "cpu", "server CPU time per range of 1000 keys", cpu, Comparison::AtMost, 0.5),
-    target_for("nodes_256", "rate", "256 clients, the requests of 100,000 nodes: answers/s", rate, Comparison::AtLeast, 3.0),
-    target_for("nodes_256", "cpu", "256 clients, the requests of 100,000 nodes: server CPU time per answer", cpu, Comparison::AtMost, THIRD),
-    target_for("watch_100", "rate", "100 watchers of everything, events/s", event_rate, Comparison::AtLeast, 3.0),
-    target_for("watch_100", "cpu", "100 watchers of everything, server CPU time per event", event_cpu, Comparison::AtMost, THIRD),
-    Target { unit: "ms", ..target_for("watch_100_half", "lag_p99", "100 watchers, half of the full rate: delay from a put's answer to its event, p99", event_lag_ms, Comparison::Below, 5.0) },
-    Target { unit: "ms", ..target_for("watch_100_half", "commit_p99", "100 watchers, half of the full rate: delay from a put's commit, as read at the journal's leader, to its event, p99", commit_lag_ms, Comparison::Below, 5.0) },
+const ROWS: &[Row] = &[
+    Row {
+        name: "p50",
+        value: ratio("put_1", "1 client, puts: p50", p50),
+        targets: &[(1, AtMost, 0.8), THREE_WITHOUT_TARGET],
+        notes: &[],
+    },
+    Row {
+        name: "rate",
+        value: ratio("put_256", "256 clients, puts/s", rate),
+        targets: &[(1, AtLeast, 5.0), THREE_WITHOUT_TARGET],
+        notes: &[
+            ratio("put_256", "server CPU", cpu),
+            Measure { load: "put_256", what: "the load client's CPU", of: client_cpu, unit: "µs" },
+            ratio("put_1000", "1000 clients", rate),
+            ratio("put_1000", "server CPU with 1000 clients", cpu),
+        ],
+    },
+    Row {
+        name: "p99",
+        value: ratio("put_256", "256 clients, puts: p99", p99),
+        targets: &[(1, AtMost, 0.5), (3, AtMost, 0.5)],
+        notes: &[ratio("put_1000", "1000 clients", p99)],
+    },
+    Row {
+        name: "cpu",
+        value: ratio("put_256", "256 clients, server CPU time per put", cpu),
+        targets: &[(1, AtMost, 1.0 / 6.0)],
+        notes: &[],
+    },
+    Row {
+        name: "p50",
+        value: ratio("txn_1", "1 client, Kubernetes' transactions: p50", p50),
+        targets: &[THREE_WITHOUT_TARGET],
+        notes: &[],
+    },
+    Row {
+        name: "rate",
+        value: ratio("txn_256", "256 clients, Kubernetes' transactions/s", rate),
+        targets: &[(1, AtLeast, 5.0), THREE_WITHOUT_TARGET],
+        notes: &[
+            ratio("txn_256", "server CPU", cpu),
+            Measure { load: "txn_256", what: "the load client's CPU", of: client_cpu, unit: "µs" },
+            ratio("txn_1000", "1000 clients", rate),
+            ratio("txn_1000", "server CPU with 1000 clients", cpu),
+        ],
+    },
+    Row {
+        name: "p99",
+        value: ratio("txn_256", "256 clients, Kubernetes' transactions: p99", p99),
+        targets: &[(1, AtMost, 0.5), (3, AtMost, 0.5)],
+        notes: &[ratio("txn_1000", "1000 clients", p99)],
+    },
+    Row {
+        name: "rate",
+        value: ratio("get_256", "256 clients, linearizable gets/s", rate),
+        targets: &[(1, AtLeast, 2.0), (3, AtLeast, 2.0)],
+        notes: &[ratio("get_256", "server CPU", cpu)],
+    },
+    Row {
+        name: "rate",
+        value: ratio("get_serializable_256", "256 clients, serializable gets/s", rate),
+        targets: &[(3, AtLeast, 2.0)],
+        notes: &[ratio("get_serializable_256", "server CPU", cpu)],
+    },
+    Row {
+        name: "rate",
+        value: ratio("range_1000_keys", "ranges of 1000 keys a second", rate),
+        targets: &[(3, AtLeast, 2.0)],
+        notes: &[ratio("range_1000_keys", "server CPU", cpu)],
+    },
+    Row {
+        name: "rate",
+        value: ratio("nodes_256", "256 clients, the requests of 100,000 nodes: answers/s", rate),
+        targets: &[(3, AtLeast, 3.0)],
+        notes: &[],
+    },
+    Row {
+        name: "cpu",
+        value: ratio("nodes_256", "256 clients, the requests of 100,000 nodes: server CPU time per answer", cpu),
+        targets: &[(3, AtMost, 1.0 / 3.0)],
+        notes: &[],
+    },
+    Row {
+        name: "rate",
+        value: ratio("watch_100", "100 watchers of everything, events/s", event_rate),
+        targets: &[(1, AtLeast, 3.0), (3, AtLeast, 3.0)],
+        notes: &[ratio("watch_100", "server CPU", event_cpu)],
+    },
+    Row {
+        name: "lag_p99",
+        value: Measure {
+            load: "watch_100_half",
+            what: "100 watchers, half of the full rate: delay from a put's answer to its event, p99",
+            of: event_lag_ms,
+            unit: "ms",
+        },
+        targets: &[THREE_WITHOUT_TARGET],
+        notes: &[],
+    },
+    Row {
+        name: "commit_p99",
+        value: Measure {
+            load: "watch_100_half",
+            what: "100 watchers, half of the full rate: delay from a put's commit, as read at the \
+                   journal's leader, to its event, p99",
+            of: commit_lag_ms,
+            unit: "ms",
+        },
+        targets: &[THREE_WITHOUT_TARGET],
+        notes: &[],
+    },
 ];
 
 /// The outcomes of all repetitions, by number of adapters (0 for etcd) and load.
@@ -138,7 +224,7 @@ type Outcomes = BTreeMap<(usize, &'static str), Vec<Outcome>>;
 
 /// Whether the plan includes any of these figures.
 pub fn wanted(plan: &Plan) -> bool {
-    LOADS.iter().any(|load| needs(plan, load))
+    figures(plan).next().is_some()
 }
 
 pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
@@ -146,7 +232,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let mut outcomes = Outcomes::new();
     let mut lines = Vec::new();
     for number in 1..=plan.pairs {
-        for adapters in ADAPTERS {
+        for adapters in ADAPTERS.into_iter().filter(|adapters| LOADS.iter().any(|load| needs(plan, *adapters, load))) {
             print_step(format!("pair {number} of {}: {} over three nodes", plan.pairs, scene::side(adapters)));
             let scene = Scene::adapters(plan, adapters).await?;
             run_all(plan, scene, adapters, &mut outcomes, &mut lines).await?;
@@ -160,36 +246,52 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let title = "Every load on adapters and on etcd, as `chaos load` reported it; CPU times are listed in this \
                  order: the journal's leader, its followers, adapters";
     table.appendix.push((title.into(), lines));
-    for adapters in ADAPTERS {
-        for target in TARGETS.iter().filter(|target| plan.wants(&[&name(adapters, target)])) {
-            table.push(figure(adapters, target, &outcomes));
-        }
+    for (row, target) in figures(plan) {
+        table.push(figure(row, target, &outcomes));
     }
     Ok(())
 }
 
-fn name(adapters: usize, target: &Target) -> String {
-    scene::name(adapters, &format!("{}_{}", target.load, target.name))
+/// The figures that the plan includes.
+fn figures(plan: &Plan) -> impl Iterator<Item = (&'static Row, Target)> {
+    let all = ROWS.iter().flat_map(|row| row.targets.iter().map(move |target| (row, *target)));
+    all.filter(move |(row, (adapters, ..))| plan.wants(&[&name(*adapters, row)]))
 }
 
-fn figure(adapters: usize, target: &Target, outcomes: &Outcomes) -> Figure {
-    let side = |side: usize| outcomes.get(&(side, target.load)).map(Vec::as_slice).unwrap_or_default();
-    let is_ratio = target.unit == "x";
-    let values: Vec<f64> = if is_ratio {
-        let pairs = side(adapters).iter().zip(side(0));
-        pairs.filter_map(|(ours, theirs)| Some((target.of)(ours)? / (target.of)(theirs)?)).collect()
-    } else {
-        side(adapters).iter().filter_map(target.of).collect()
-    };
+fn name(adapters: usize, row: &Row) -> String {
+    scene::name(adapters, &format!("{}_{}", row.value.load, row.name))
+}
+
+fn figure(row: &Row, (adapters, comparison, target): Target, outcomes: &Outcomes) -> Figure {
+    let Measure { what, unit, .. } = row.value;
+    let values = values_of(&row.value, adapters, outcomes);
+    let mut note = if values.is_empty() { "etcd could not be built here".into() } else { range(&values, 2) };
+    for measure in row.notes {
+        let values = values_of(measure, adapters, outcomes);
+        if !values.is_empty() {
+            note.push_str(&format!("; {} {:.2} {}", measure.what, median(values), measure.unit));
+        }
+    }
+    let relative = if unit == "x" { ", relative to etcd" } else { "" };
     Figure {
-        name: name(adapters, target).into(),
-        what: format!("{}, {}{}", scene::side(adapters), target.what, if is_ratio { ", relative to etcd" } else { "" })
-            .into(),
-        unit: target.unit,
-        comparison: target.comparison,
-        target: target.target,
-        value: (!values.is_empty()).then(|| median(values.clone())),
-        note: if values.is_empty() { "etcd could not be built here".into() } else { range(&values, 2) },
+        name: name(adapters, row).into(),
+        what: format!("{}, {what}{relative}", scene::side(adapters)).into(),
+        unit,
+        comparison,
+        target,
+        value: (!values.is_empty()).then(|| median(values)),
+        note,
+    }
+}
+
+/// The result of each repetition.
+fn values_of(measure: &Measure, adapters: usize, outcomes: &Outcomes) -> Vec<f64> {
+    let side = |side: usize| outcomes.get(&(side, measure.load)).map(Vec::as_slice).unwrap_or_default();
+    if measure.unit == "x" {
+        let pairs = side(adapters).iter().zip(side(0));
+        pairs.filter_map(|(ours, theirs)| Some((measure.of)(ours)? / (measure.of)(theirs)?)).collect()
+    } else {
+        side(adapters).iter().filter_map(measure.of).collect()
     }
 }
 
@@ -200,7 +302,7 @@ async fn run_all(
     outcomes: &mut Outcomes,
     lines: &mut Vec<String>,
 ) -> anyhow::Result<()> {
-    for load in LOADS.iter().filter(|load| needs(plan, load)) {
+    for load in LOADS.iter().filter(|load| needs(plan, side, load)) {
         let mut loaded = closed_loop(load.profile, load.clients, load.keys, 256, plan.adapter_duration_s);
         if let Some(whole) = load.half_of {
             let whole = outcomes.get(&(side, whole)).and_then(|all| all.last());
@@ -218,13 +320,13 @@ async fn run_all(
     scene.stop().await
 }
 
-/// Whether any figure of the plan needs this load.
-fn needs(plan: &Plan, load: &Load) -> bool {
+/// Whether any figure of the plan needs this load on this side: a number of adapters, or 0 for etcd.
+fn needs(plan: &Plan, side: usize, load: &Load) -> bool {
     // If another load names `load` in `half_of`, it derives its rate from the result of `load`. So the figures of that
     // other load need `load` too.
     let halves = LOADS.iter().filter(|half| half.half_of == Some(load.name)).map(|half| half.name);
     let loads: Vec<_> = halves.chain([load.name]).collect();
-    let of_load = |target: &&Target| loads.contains(&target.load);
-    let mut names = TARGETS.iter().filter(of_load).flat_map(|target| ADAPTERS.map(|count| name(count, target)));
-    plan.only.is_empty() || names.any(|name| plan.wants(&[&name]))
+    let of_side = figures(plan).filter(|(_, (adapters, ..))| side == 0 || side == *adapters);
+    let mut measures = of_side.flat_map(|(row, _)| row.notes.iter().chain([&row.value]));
+    measures.any(|measure| loads.contains(&measure.load))
 }

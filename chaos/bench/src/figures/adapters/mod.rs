@@ -38,16 +38,16 @@ pub async fn measure(plan: &Plan, table: &mut Table) {
         let result = tool::measure(plan, table).await;
         table.record_part("etcd's own benchmark", result);
     }
+    if wanted(plan, 3, &pages::NAMES) {
+        let result = pages::measure(plan, 3, table).await;
+        table.record_part("pages", result);
+    }
+    if wanted(plan, 3, &compaction::NAMES) {
+        let result = compaction::measure(plan, 3, table).await;
+        table.record_part("compaction", result);
+    }
     for adapters in ADAPTERS {
-        if wanted(plan, adapters, &pages::NAMES) {
-            let result = pages::measure(plan, adapters, table).await;
-            table.record_part(&format!("pages, {}", side(adapters)), result);
-        }
-        if wanted(plan, adapters, &compaction::NAMES) {
-            let result = compaction::measure(plan, adapters, table).await;
-            table.record_part(&format!("compaction, {}", side(adapters)), result);
-        }
-        if wanted(plan, adapters, &lists::NAMES) {
+        if wanted(plan, adapters, lists::names(adapters)) {
             let result = lists::measure(plan, adapters, table).await;
             table.record_part(&format!("lists, {}", side(adapters)), result);
         }

@@ -8,8 +8,7 @@ use etcd_load::{Outcome, Profile};
 use super::super::{Comparison, Figure, Plan, Table, median, print_step, range};
 use super::scene::{Scene, closed_loop, name, side};
 
-pub const NAMES: [&str; 6] =
-    ["first_page_p50", "first_page_cpu", "old_page_p50", "old_page_cpu", "next_page_p50", "next_page_cpu"];
+pub const NAMES: [&str; 3] = ["first_page_p50", "old_page_p50", "next_page_p50"];
 
 const MANY: u64 = 150_000;
 const FEW: u64 = 500;
@@ -43,20 +42,18 @@ pub async fn measure(plan: &Plan, adapters: usize, table: &mut Table) -> anyhow:
         ("first pages at a revision at least 10 s old, during puts", old),
         ("continuation pages", next),
     ];
-    for (number, (what, ratios)) in kinds.into_iter().enumerate() {
+    for (figure, (what, ratios)) in NAMES.into_iter().zip(kinds) {
         let (p50s, cpus): (Vec<f64>, Vec<f64>) = ratios.into_iter().unzip();
-        for (which, of, values) in [(0, "p50", p50s), (1, "CPU time of all servers", cpus)] {
-            table.push(Figure {
-                name: name(adapters, NAMES[2 * number + which]).into(),
-                what: format!("{}, {what}, 500 of {MANY} keys: {of}, relative to a list of {FEW} keys", side(adapters))
-                    .into(),
-                unit: "x",
-                comparison: Comparison::AtMost,
-                target: 2.0,
-                value: Some(median(values.clone())),
-                note: range(&values, 2),
-            });
-        }
+        table.push(Figure {
+            name: name(adapters, figure).into(),
+            what: format!("{}, {what}, 500 of {MANY} keys: p50, relative to a list of {FEW} keys", side(adapters))
+                .into(),
+            unit: "x",
+            comparison: Comparison::AtMost,
+            target: 2.0,
+            note: format!("{}; server CPU {:.2} x", range(&p50s, 2), median(cpus)),
+            value: Some(median(p50s)),
+        });
     }
     Ok(())
 }

@@ -24,7 +24,7 @@ const QUOTA: &str = "--quota-backend-bytes=8589934592";
 /// The default name of the adapters' journal.
 const JOURNAL: &str = "kubernetes";
 
-/// Every figure is measured twice: with one adapter, and with three adapters that share the same processors.
+/// The figures are measured with three adapters that share the same processors, and a few also with one adapter.
 pub const ADAPTERS: [usize; 2] = [1, 3];
 
 pub fn name(adapters: usize, figure: &str) -> String {

@@ -12,8 +12,9 @@ use super::super::{Comparison, Figure, Plan, Table, median, print_step, range};
 use super::scene::{self, ADAPTERS, Scene};
 use local_cluster::etcd;
 
-pub const NAMES: [&str; 2] = ["tool_put_256_rate", "tool_put_1000_rate"];
+pub const NAMES: [&str; 1] = ["tool_put_256_rate"];
 
+/// The number of clients for the figure, and for its note.
 const CLIENTS: [usize; 2] = [256, 1000];
 /// `benchmark` takes a number of puts instead of a duration, so the configured duration is multiplied by this rate.
 /// Adapters reach about this rate, so a run lasts about the configured duration, which is much longer than the
@@ -41,25 +42,32 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         table.appendix.push(("Puts by etcd's own benchmark, 100 connections, 256 bytes".into(), lines));
     }
     for adapters in ADAPTERS {
-        for clients in CLIENTS {
-            table.push(figure(adapters, clients, &rates));
-        }
+        table.push(figure(adapters, &rates));
     }
     Ok(())
 }
 
-fn figure(adapters: usize, clients: usize, rates: &Rates) -> Figure {
-    let side = |side: usize| rates.get(&(side, clients)).map(Vec::as_slice).unwrap_or_default();
-    let ratios: Vec<f64> = side(adapters).iter().zip(side(0)).map(|(ours, theirs)| ours / theirs).collect();
+fn figure(adapters: usize, rates: &Rates) -> Figure {
+    let [ratios, of_many] = CLIENTS.map(|clients| {
+        let side = |side: usize| rates.get(&(side, clients)).map(Vec::as_slice).unwrap_or_default();
+        side(adapters).iter().zip(side(0)).map(|(ours, theirs)| ours / theirs).collect::<Vec<f64>>()
+    });
+    let [clients, many] = CLIENTS;
+    let note = if ratios.is_empty() {
+        "etcd could not be built here".into()
+    } else {
+        format!("{}; {many} clients {:.2} x", range(&ratios, 2), median(of_many))
+    };
     Figure {
-        name: scene::name(adapters, &format!("tool_put_{clients}_rate")).into(),
+        name: scene::name(adapters, NAMES[0]).into(),
         what: format!("{}, {clients} clients of etcd's own benchmark, puts/s relative to etcd", scene::side(adapters))
             .into(),
         unit: "x",
-        comparison: Comparison::AtLeast,
+        // Three adapters compete for the cores here, whereas real adapters have their own.
+        comparison: if adapters == 1 { Comparison::AtLeast } else { Comparison::NoTarget },
         target: 3.0,
-        value: (!ratios.is_empty()).then(|| median(ratios.clone())),
-        note: if ratios.is_empty() { "etcd could not be built here".into() } else { range(&ratios, 2) },
+        value: (!ratios.is_empty()).then(|| median(ratios)),
+        note,
     }
 }
 

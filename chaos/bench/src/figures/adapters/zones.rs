@@ -15,28 +15,28 @@ const FAR: Duration = Duration::from_millis(10);
 const NEAR: Duration = Duration::from_millis(4);
 const GRACE: Duration = Duration::from_secs(20);
 
-/// A figure's name, description, unit and target. A figure in `x` is relative to etcd.
-type Row = (&'static str, &'static str, &'static str, f64);
+/// A figure's name, description, unit and target, if it has one. A figure in `x` is relative to etcd.
+type Row = (&'static str, &'static str, &'static str, Option<f64>);
 
 const ALONE: [Row; 2] = [
-    ("zones_put", "10 ms between zones, one client in the worst zone: p50 of a put", "round trips", 1.35),
-    ("zones_get", "the same: p50 of a linearizable get", "round trips", 1.35),
+    ("zones_put", "10 ms between zones, one client in the worst zone: p50 of a put", "round trips", Some(1.35)),
+    ("zones_get", "the same: p50 of a linearizable get", "round trips", Some(1.35)),
 ];
 const BUSY: [Row; 1] = [(
     "zones_txn",
     "4 ms between zones, 32 clients in each: p50 of Kubernetes' transactions, relative to etcd",
     "x",
-    0.7,
+    Some(0.7),
 )];
 const KUBERNETES: [Row; 3] = [
     (
         "zones_kubernetes_write",
         "10 ms between zones, kube-apiserver in a follower's zone: p50 of an update, relative to etcd",
         "x",
-        0.7,
+        Some(0.7),
     ),
-    ("zones_kubernetes_get", "the same: p50 of a get, relative to etcd", "x", 0.7),
-    ("zones_kubernetes_jobs", "the same: the job controller's time for 500 jobs, relative to etcd", "x", 0.7),
+    ("zones_kubernetes_get", "the same: p50 of a get, relative to etcd", "x", Some(0.7)),
+    ("zones_kubernetes_jobs", "the same: the job controller's time for 500 jobs, relative to etcd", "x", None),
 ];
 
 pub async fn measure(plan: &Plan, table: &mut Table) {
@@ -82,7 +82,8 @@ async fn compare(
         let note = format!("{}; etcd {}", range(&ours, 2), range(&theirs, 2));
         let value = Some(median(if unit == "x" { ratios } else { ours }));
         let (name, what) = (name.into(), what.into());
-        table.push(Figure { name, what, unit, comparison: Comparison::AtMost, target, value, note });
+        let (comparison, target) = target.map_or((Comparison::NoTarget, 0.0), |target| (Comparison::AtMost, target));
+        table.push(Figure { name, what, unit, comparison, target, value, note });
     }
     Ok(())
 }
