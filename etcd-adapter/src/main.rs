@@ -1,5 +1,6 @@
-//! The programs `etcd-adapter` and `etcd`, which are one file. This crate owns the command line, and what the
-//! subcommands print. It may not know how a journal is applied or served: the libraries beside `src/` do that work.
+//! The programs `etcd-adapter` and `etcd`, which are one file. This crate owns the command line, what the subcommands
+//! print, and the checks that only a subcommand runs (`compare`, `tier check`). It may not know how an entry is applied
+//! or a request is served: the libraries beside `src/` do that work.
 //!
 //! Without a subcommand, the program is an adapter ([`etcd_server::program`]), and takes etcd's flags. The subcommands
 //! move states into and out of journals ([`etcd_recovery`]), and query running adapters. Under the name `etcd`, the

@@ -1,4 +1,5 @@
-//! The client library of the journal.
+//! The client library of the journal. This crate owns the contract of a journal, and the connections to its nodes. It
+//! may not know how a node replicates or stores entries, or what a payload means.
 //!
 //! [`Journal`] is the contract, and [`ReadJournal`] its reading half. [`RemoteJournal`] implements it against a
 //! cluster, [`MemoryJournal`] within a process, and the [`conformance`] suite checks that both fulfil the contract.

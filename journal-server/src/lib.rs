@@ -1,4 +1,5 @@
-//! journal-server: a replicated, fsync-batched, append-only log service.
+//! journal-server: a replicated, fsync-batched, append-only log service. This crate owns the node, and the operator's
+//! tool `journal`. It may not know etcd's API, or what the payload of a client's entry means.
 //!
 //! [`server`] starts a node and its parts. A request comes in through [`api`], which checks the caller; [`node`] owns
 //! the open journals; [`journal`] admits entries and serves readers; [`raft`] replicates entries and stores them by

@@ -1,4 +1,6 @@
-//! The wire format: generated messages, and newtypes for ids, names and positions.
+//! The wire format: generated messages, and newtypes for ids, names and positions. This crate owns what all others must
+//! agree on, which includes the names of troubles and the way to declare a metric. It may not know any other crate of
+//! this project.
 //!
 //! The journal's client and the adapter use the newtypes of `types.rs`. The inside of journal-server (`raft/`, `state/`
 //! and the crate `journal-log`) uses bare `u64` for nodes, groups and positions.

@@ -9,6 +9,8 @@
 //!
 //! [`members`] is a cluster of another kind: etcd members, each of which is stock etcd or our program `etcd`.
 //!
+//! This crate owns the processes and their faults, and may not know the servers' code: it runs their programs.
+//!
 //! This crate sends no Raft messages. It touches the files of a running node only if a test explicitly asks for that.
 
 mod adapter;

@@ -1,4 +1,5 @@
-//! The source files of `journal-log`, compiled with the locks of `shuttle` in the place of those of `parking_lot`.
+//! The source files of `journal-log`, compiled with the locks of `shuttle` in the place of those of `parking_lot`. This
+//! crate owns only those locks and the tests. It may not know anything above the storage engine.
 //!
 //! `shuttle` decides at each lock which thread runs next, so `tests/schedules.rs` can try thousands of interleavings,
 //! and replay one that fails. A Cargo feature of `journal-log` could swap the locks too, but would swap them for every

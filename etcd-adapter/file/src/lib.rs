@@ -1,4 +1,5 @@
 //! etcd's files: the database that each member keeps and that `etcdctl snapshot save` writes, and the member's log.
+//! This crate owns the formats of these files. It may not know the journal, or an adapter's store.
 //!
 //! [`Writer`] writes an adapter's state as an etcd database. `etcdutl` accepts that file, and a real etcd can start
 //! from it. [`Reader`] reads a database. [`Tail`] reads a stopped member's write-ahead log, and returns the entries

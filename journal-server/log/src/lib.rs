@@ -1,5 +1,5 @@
 //! The storage engine: one journal's log (WAL) as a single ordered stream of checksummed frames in numbered segment
-//! files. It does not depend on Raft.
+//! files. This crate owns these files and their format. It may not know openraft, the network, or what a payload means.
 //!
 //! [`open`] runs crash recovery and returns three things. The [`Log`] is a handle that queues changes and reads
 //! entries; it can be cloned freely. The [`Writer`] writes and syncs the queued changes, and one thread or task must
