@@ -18,6 +18,7 @@
 //! command.
 
 mod engine;
+mod exit;
 mod memory;
 mod regions;
 mod rocks;

@@ -25,6 +25,7 @@ use rocksdb::{
 use rustix::fs::{FlockOperation, fcntl_lock};
 
 use super::engine::{Engine, EngineSnapshot, Record, StoreError};
+use super::exit::Database;
 use super::row::{nearest_place, put_place, put_row, read_place, read_row};
 use super::sweep::Sweeps;
 use etcd_state::mvcc::{At, Revision, Row, RowRef};
@@ -63,7 +64,7 @@ const LOOKUPS: usize = 32;
 const APPENDED_BLOCK_BYTES: usize = 16 << 10;
 
 pub struct Rocks {
-    db: DB,
+    db: Database,
     /// The lock file of a store that is opened read-only.
     _lock: Option<File>,
 }
@@ -76,7 +77,7 @@ impl Rocks {
             ColumnFamilyDescriptor::new("default", meta_options()),
         ];
         match DB::open_cf_descriptors(&db_options(options), dir, families) {
-            Ok(db) => Ok(Rocks { db, _lock: None }),
+            Ok(db) => Ok(Rocks { db: Database::new(db), _lock: None }),
             Err(error) if error.kind() == rocksdb::ErrorKind::IOError => Err(StoreError::Open(error.to_string())),
             Err(error) => Err(engine(error)),
         }
@@ -96,7 +97,7 @@ impl Rocks {
         let mut options = db_options(&RocksOptions::default());
         options.create_if_missing(false);
         let db = DB::open_cf_descriptors_read_only(&options, dir, families, false).map_err(engine)?;
-        Ok(Rocks { db, _lock: lock })
+        Ok(Rocks { db: Database::new(db), _lock: lock })
     }
 
     fn family(&self, name: &str) -> &ColumnFamily {
