@@ -131,7 +131,7 @@ async fn a_stream_that_fails_to_open_ends_on_both_sides() {
     world.until(|world| read(&world.counts(0).open_streams) == 0).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_search_for_a_leader_ends_with_the_last_caller() {
     let world = World::new(3);
     world.elect(None);

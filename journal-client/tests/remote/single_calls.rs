@@ -163,7 +163,7 @@ async fn a_name_is_resolved_while_some_nodes_are_gone() {
     assert!(begun.elapsed() < Duration::from_millis(800), "{:?}", begun.elapsed());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn admin_calls_follow_leader_hints() {
     let world = World::new(3);
     world.kill(0);

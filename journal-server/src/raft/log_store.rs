@@ -250,7 +250,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn openrafts_own_storage_suite_passes_on_segments() {
         let builder = Builder { disk: FaultDisk::new(7), made: AtomicU64::new(0) };
         Suite::test_all(builder).await.unwrap();

@@ -194,7 +194,7 @@ async fn a_replay_drops_compacted_rows_when_space_is_short() {
 }
 
 /// The snapshot must not change while keys are deleted, compacted and forgotten.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_snapshot_shows_one_position_until_it_is_revoked() {
     const KEYS: usize = 5000;
     let dir = tempfile::tempdir().unwrap();
