@@ -208,9 +208,9 @@ async fn an_unconfirmed_change_has_its_own_exit_code() {
 async fn a_local_cluster_stops_on_ctrl_c_and_restarts_with_its_data() {
     let dir = tempfile::tempdir().unwrap();
     let ports = Ports::claim().unwrap();
-    let port = ports.of(0, 0).to_string();
+    let [base, port] = [0, 9].map(|node| ports.of(node, 0).to_string());
     let flags = ["--adapters", "1", "--client-port", &port];
-    let (mut launcher, ready) = start(dir.path(), &flags);
+    let (mut launcher, ready) = start(dir.path(), &[&flags[..], &["--base-port", &base]].concat());
     let endpoints = endpoints(&ready);
     let adapter = format!("127.0.0.1:{port}");
     assert_eq!(ready["adapters"][0]["endpoint"], adapter);
@@ -244,7 +244,8 @@ async fn a_local_cluster_stops_on_ctrl_c_and_restarts_with_its_data() {
 #[test]
 fn nodes_end_with_the_program_that_started_them() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut launcher, ready) = start(dir.path(), &[]);
+    let ports = Ports::claim().unwrap();
+    let (mut launcher, ready) = start(dir.path(), &["--base-port", &ports.first().to_string()]);
     signal(launcher.id(), "KILL");
     launcher.wait().unwrap();
     let deadline = Instant::now() + Duration::from_secs(5);
