@@ -7,7 +7,6 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use tokio::time::{Instant, sleep};
 
-use crate::adapter::Adapter;
 use crate::layout::{self, ClusterLayout};
 use crate::node::Node;
 use crate::ports::{self, Ports, is_free};
@@ -33,7 +32,7 @@ pub struct Options {
     /// Whether nodes connect to each other through proxies, so that a test can inject network faults between them.
     /// Clients always connect directly, so the faults do not affect their connections.
     pub links: bool,
-    /// Puts each node into a zone of its own, with this round trip to everything outside: see [`Cluster::admit`].
+    /// Puts each node into a zone of its own, with this round trip to everything outside.
     pub zones: Option<Duration>,
     /// Whether all nodes and clients use TLS, with an authority and certificates made for this cluster.
     pub tls: bool,
@@ -100,11 +99,13 @@ impl Cluster {
     /// Like `start`, and periodically reports which nodes are not ready yet.
     pub async fn start_reporting(options: Options, report: impl FnMut(&str)) -> anyhow::Result<Cluster> {
         let cluster = Cluster::prepare(options).await?;
-        for node in cluster.nodes.iter().filter(|node| node.is_initial_member()) {
-            node.start()?;
-        }
-        cluster.wait_ready_reporting(report).await?;
+        cluster.start_initial_members(report).await?;
         Ok(cluster)
+    }
+
+    pub(crate) async fn start_initial_members(&self, report: impl FnMut(&str)) -> anyhow::Result<()> {
+        self.nodes.iter().filter(|node| node.is_initial_member()).try_for_each(Node::start)?;
+        self.wait_ready_reporting(report).await
     }
 
     /// Creates the directories of all nodes, without starting any.
@@ -183,16 +184,10 @@ impl Cluster {
         &self.dir
     }
 
-    /// A port for adapter `number`. `which` selects the port: 0 for clients, 1 for other adapters, 2 for metrics, and 3
-    /// or 4 for any other use. These are the last five of the ten ports that are reserved for node `number`.
-    pub fn adapter_port(&self, number: usize, which: u16) -> u16 {
-        self._ports.of(number, 5 + which)
-    }
-
-    /// Puts an adapter into the zone of node `number`, if there are zones. Call this right after its start, before it
-    /// connects.
-    pub fn admit(&self, number: usize, adapter: &Adapter) {
-        if let (Some(border), Some(pid)) = (self.borders.get(number), adapter.pid()) {
+    /// Puts an adapter's process into the zone of node `number`, if there are zones. Call this right after its start,
+    /// before it connects.
+    pub(crate) fn admit(&self, number: usize, pid: u32) {
+        if let Some(border) = self.borders.get(number) {
             border.admit(pid);
         }
     }

@@ -1,43 +1,52 @@
-//! A cluster of real journal-server processes on this machine.
+//! The test bed: real processes on this machine, and the clients that check them.
 //!
-//! A [`Cluster`] owns the directories, ports, logs and processes of its nodes, and kills the processes when it is
-//! dropped. A directory that the caller chose is kept, so the same cluster can restart from that directory on the same
-//! ports.
+//! A [`Deployment`] starts the product in either of its shapes, and a [`Recorder`] writes to it and checks the answers.
+//! The parts of a deployment are its [`Server`]s, which are adapters or [`members`], and the [`Cluster`] of its journal
+//! nodes. Tests of the journal alone use a `Cluster` directly, and [`check`] for their appends.
 //!
-//! [`Node`] and [`Adapter`] control one process each. [`proxy`] injects network faults, and [`SlowDiskLibrary`] disk
-//! faults. [`etcd`] and [`kubernetes`] start those programs beside a cluster, and [`procfs`] measures processes.
+//! A deployment or cluster owns the directories, ports, logs and processes of its parts, and kills the processes when
+//! it is dropped. Any number of them can run on one machine at the same time, also in different processes.
 //!
-//! [`members`] is a cluster of another kind: etcd members, each of which is stock etcd or our program `etcd`.
+//! [`proxy`] injects network faults, and [`SlowDiskLibrary`] disk faults. [`kubernetes`] starts a control plane beside
+//! a deployment, and [`procfs`] measures processes.
 //!
 //! This crate owns the processes and their faults, and may not know the servers' code: it runs their programs.
 //!
 //! This crate sends no Raft messages. It touches the files of a running node only if a test explicitly asks for that.
 
-mod adapter;
 pub mod check;
 mod client;
 mod cluster;
-pub mod etcd;
+mod deployment;
 mod http;
 pub mod kubernetes;
 mod layout;
 pub mod members;
 mod node;
+mod peers;
 mod ports;
 mod process;
 pub mod procfs;
 pub mod proxy;
+mod recorder;
+mod server;
 mod skipped;
 mod slow_disk;
 mod tls;
+mod tool;
 mod zones;
 
-pub use adapter::{Adapter, AdapterOptions, tempdir_in_memory};
 pub use cluster::{Cluster, Options};
+pub use deployment::{Deployment, Setup, tempdir_in_memory};
 pub use http::{Page, get};
+pub use journal_client::transport::Channel;
 pub use node::Node;
+pub use peers::{build_peer, peer, repository};
 pub use ports::{Ports, is_free};
 pub use process::{Process, Signal, sibling_program};
+pub use recorder::{Recorder, Workload, Written};
+pub use server::{Adapter, Client, Server, TIMEOUT};
 pub use skipped::skipped;
 pub use slow_disk::SlowDiskLibrary;
 pub use tls::{CertificateFiles, Renewal, certificate_files, issue};
+pub use tool::{Running, run};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use clap::Parser;
-use local_cluster::{Adapter, AdapterOptions, Cluster, Options, is_free, sibling_program, tempdir_in_memory};
+use local_cluster::{Adapter, Cluster, Options, Server, is_free, sibling_program, tempdir_in_memory};
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -117,7 +117,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
             if let Some(dead) = cluster.nodes().iter().find(|node| node.end().is_some()) {
                 return (dead.name().to_owned(), dead.log_end());
             }
-            if let Some(dead) = adapters.iter().find(|adapter| adapter.end().is_some()) {
+            if let Some(dead) = adapters.iter().find(|adapter| !adapter.runs()) {
                 return (dead.name().to_owned(), dead.log_end());
             }
         }
@@ -144,7 +144,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
         // Stop the adapters first, because they write to the journal until they have stopped.
         let mut killed = Vec::new();
         for adapter in &adapters {
-            if adapter.stop(GRACE).await {
+            if adapter.stop_within(GRACE).await.is_err() {
                 killed.push(adapter.name().to_owned());
             }
         }
@@ -172,21 +172,18 @@ async fn start_adapters(args: &Args, cluster: &Cluster, memory: Option<&Path>) -
     let mut adapters = Vec::new();
     for number in 0..args.adapters {
         let name = format!("a{}", number + 1);
-        let options = AdapterOptions {
-            home: cluster.dir().join(&name),
-            store: memory.map(|memory| memory.join(&name)),
-            name,
-            client_port: client_port(args, number),
-            journal: cluster.endpoints(),
-            program: args.adapter.clone(),
-            flags: Vec::new(),
-        };
-        let adapter = Adapter::prepare(options)?;
+        let adapter = Server::adapter(&name, cluster.dir(), client_port(args, number), &cluster.endpoints())?;
+        if let Some(memory) = memory {
+            adapter.set_flag("data-dir", &memory.join(&name).to_string_lossy());
+        }
+        if let Some(program) = &args.adapter {
+            adapter.set_program(std::path::absolute(program)?);
+        }
         adapter.start()?;
         adapters.push(adapter);
     }
     for adapter in &adapters {
-        adapter.wait_ready(Duration::from_secs(args.timeout)).await?;
+        adapter.wait_ready_within(Duration::from_secs(args.timeout)).await?;
     }
     Ok(adapters)
 }
@@ -215,7 +212,7 @@ fn print_json(cluster: &Cluster, adapters: &[Adapter]) {
                 "endpoint": adapter.endpoint().to_string(),
                 "metrics": adapter.metrics_endpoint().to_string(),
                 "pid": adapter.pid(),
-                "dir": adapter.dir(),
+                "dir": adapter.data_dir(),
                 "log": adapter.log(),
             })
         })

@@ -9,8 +9,7 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixListener};
 
-/// Ports per node. The node listens on the first two, or behind a border on the third. The last five are for
-/// an adapter.
+/// Ports per node or server. Each listens on the first few of its ports.
 pub const PER_NODE: u16 = 10;
 /// Nodes per block of ports.
 pub const NODES_MAX: u16 = 10;

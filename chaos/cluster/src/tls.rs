@@ -15,6 +15,14 @@ pub struct CertificateFiles {
     pub key: PathBuf,
 }
 
+impl CertificateFiles {
+    /// The flags with which `etcd-adapter` presents this certificate to journal nodes.
+    pub fn journal_flags(&self) -> [String; 3] {
+        let files = [("ca", &self.ca), ("cert", &self.cert), ("key", &self.key)];
+        files.map(|(what, file)| format!("--journal-{what}-file={}", file.display()))
+    }
+}
+
 /// The name in a client's certificate.
 pub const CLIENT: &str = "operator";
 

@@ -2,16 +2,13 @@
 //! point in time in an archive, and from a running journal.
 
 use std::cmp::Ordering;
-use std::net::SocketAddr;
-use std::path::Path;
 use std::process::Command;
 use std::time::{Instant, UNIX_EPOCH};
 
-use local_cluster::{Cluster, Options, Process, Signal, get, sibling_program};
+use local_cluster::{Cluster, Deployment, Options, peer, sibling_program};
 use serde_json::Value;
 
-use crate::certificates::flags_of;
-use crate::support::{Deployment, Etcdctl, TIMEOUT, wait_until};
+use crate::support::{Etcdctl, wait_archiver_metric};
 
 const RULES: &str = r#"
     [[rule]]
@@ -33,8 +30,8 @@ const RULES: &str = r#"
 #[tokio::test]
 async fn mt_11_a_snapshot_and_an_archived_moment_become_journals() {
     let dir = tempfile::tempdir().unwrap();
-    let [rules, snapshot, past_file, archive] =
-        ["rules.toml", "backup.db", "then.db", "archive"].map(|name| dir.path().join(name).display().to_string());
+    let [rules, snapshot, past_file] =
+        ["rules.toml", "backup.db", "then.db"].map(|name| dir.path().join(name).display().to_string());
     std::fs::write(&rules, RULES).unwrap();
     let options = Options {
         tls: true,
@@ -42,8 +39,8 @@ async fn mt_11_a_snapshot_and_an_archived_moment_become_journals() {
         flags: vec![format!("--rules={rules}")],
         ..Options::default()
     };
-    let mut deployment = Deployment::on(options, 1, |cluster| flags_of(cluster, "operator")).await;
-    let Some(ctl) = Etcdctl::of(&deployment.adapters) else { return };
+    let mut deployment = Deployment::separate(1).nodes(options).start().await.unwrap();
+    let Some(ctl) = Etcdctl::of(&deployment) else { return };
     let granted = ctl.stdout(&["lease", "grant", "600"]);
     let lease = granted.split_whitespace().nth(1).unwrap();
     ctl.stdout(&["put", "session", "x", "--lease", lease]);
@@ -55,19 +52,12 @@ async fn mt_11_a_snapshot_and_an_archived_moment_become_journals() {
     let since = Instant::now();
     ctl.stdout(&["snapshot", "save", &snapshot]);
 
-    let cluster = deployment.cluster.as_ref().unwrap();
-    // Borrow a free port from an adapter that this test does not start.
-    let address = SocketAddr::from(([127, 0, 0, 1], cluster.adapter_port(9, 0)));
-    let mut command = Command::new(sibling_program("etcd-adapter").unwrap());
-    command.args(["archive", "run", "--to", &archive, "--every=100ms"]);
-    command.arg(format!("--metrics-listen={address}")).args(journal_flags(cluster, "archiver", "kubernetes"));
-    let mut archiver = Process::spawn(command, &dir.path().join("archiver.log")).unwrap();
-    let metric = async |name: &str| -> u64 {
-        let page = get(address, "/metrics", TIMEOUT).await.map(|page| page.body).unwrap_or_default();
-        page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).unwrap_or_default()
-    };
+    let (cluster, archive) = (deployment.cluster(), deployment.archive());
+    let as_archiver = cluster.certificate_files("archiver").unwrap().journal_flags();
+    let archiver = deployment.archiver(&[&["--every=100ms"][..], &as_archiver.each_ref().map(String::as_str)].concat());
+    let archiver = archiver.unwrap();
     // The archiver verifies the archive with a trial restore. It does so right after its start, and then once a day.
-    wait_until("the archive is verified", async || metric("archive_last_verified_timestamp_seconds").await > 0).await;
+    wait_archiver_metric(&deployment, "archive_last_verified_timestamp_seconds", |time| time > 0).await;
     let listed = run(&["archive", "list", "--from", &archive], &[]).unwrap();
     assert!(listed.contains("kubernetes"), "{listed}");
     let rehearsed = run(&["rehearse", "--from", &archive], &[]).unwrap();
@@ -100,8 +90,7 @@ async fn mt_11_a_snapshot_and_an_archived_moment_become_journals() {
 
     ctl.stdout(&["del", "", "--prefix"]);
     let deleted = UNIX_EPOCH.elapsed().unwrap().as_secs();
-    let archived = async || metric("archive_last_entry_timestamp_seconds").await > deleted;
-    wait_until("the deletion is archived", archived).await;
+    wait_archiver_metric(&deployment, "archive_last_entry_timestamp_seconds", |time| time > deleted).await;
     let moment = || format!("--at={}ms ago", since.elapsed().as_millis());
     let restore = ["restore", "--from", &archive, &moment()];
     let restored = run(&restore, &journal_flags(cluster, "operator", "moment")).unwrap();
@@ -111,22 +100,14 @@ async fn mt_11_a_snapshot_and_an_archived_moment_become_journals() {
     assert_eq!(snapshot_status(&past_file)["revision"], revision);
     run(&["import", &past_file], &journal_flags(cluster, "operator", "file")).unwrap();
 
-    let (url, log) = (format!("http://127.0.0.1:{}", cluster.adapter_port(8, 0)), dir.path().join("serve.log"));
-    let mut command = Command::new(sibling_program("etcd-adapter").unwrap());
-    command.args(["archive", "serve", "--from", &archive, &moment()]);
+    let url = format!("http://{}", deployment.spare_address());
+    let mut command = deployment.tool("etcd-adapter", &["archive", "serve", "--from", &archive, &moment()]);
     command.args(["--", "--listen-client-urls", &url, "--advertise-client-urls", &url]);
-    let mut past = Process::spawn(command, &log).unwrap();
-    let is_serving = async || {
-        let printed = std::fs::read_to_string(&log).unwrap();
-        assert!(past.ended().is_none(), "{printed}");
-        printed.contains("Serving the cluster as it was at ")
-    };
-    wait_until("`serve` serves the earlier state", is_serving).await;
+    let past = deployment.spawn(command).unwrap();
+    past.wait_printed("Serving the cluster as it was at ").await.unwrap();
     assert_eq!(served(&Etcdctl::at(url).unwrap(), lease), (revision, content.clone()));
     assert_eq!(ctl.stdout(&["get", "", "--prefix"]), "", "the running cluster stays as it is");
-    past.signal(Signal::Terminate);
-    wait_until("`serve` stops", async || past.ended().is_some()).await;
-    assert!(past.ended().unwrap().success());
+    past.stop().await.unwrap();
 
     // A restore raises the revision, and an import keeps it.
     for (name, expected_order) in [
@@ -135,36 +116,33 @@ async fn mt_11_a_snapshot_and_an_archived_moment_become_journals() {
         ("moment", Ordering::Greater),
         ("file", Ordering::Equal),
     ] {
-        let flags = [flags_of(cluster, "operator"), vec![format!("--journal={name}")]].concat();
-        let adapter = deployment.another(flags);
-        adapter.wait_ready(TIMEOUT).await.unwrap();
+        let adapter = deployment.add().unwrap();
+        adapter.set_flag("journal", name);
+        adapter.restart().await.unwrap();
         let ctl = Etcdctl::at(adapter.endpoint().to_string()).unwrap();
         let (served_revision, served_content) = served(&ctl, lease);
         assert_eq!((served_revision.cmp(&revision), &served_content), (expected_order, &content), "{name}");
         ctl.stdout(&["auth", "enable"]);
         assert_eq!(ctl.stdout(&["put", "app/a", "1", "--user", "alice:secret"]), "OK\n", "{name}");
         assert!(ctl.fails(&["get", "counter", "--user", "alice:secret"]).contains("permission denied"), "{name}");
-        deployment.adapters.push(adapter);
     }
-    archiver.signal(Signal::Terminate);
-    wait_until("the archiver stops", async || archiver.ended().is_some()).await;
-    deployment.stop().await;
+    archiver.stop().await.unwrap();
+    deployment.stop().await.unwrap();
 }
 
 #[tokio::test]
 async fn a_running_journal_is_restored_into_another_cluster() {
-    let (old, mut new) = tokio::join!(Deployment::on_a_journal(1), Deployment::on_a_journal(0));
+    let (old, mut new) = tokio::try_join!(Deployment::separate(1).start(), Deployment::separate(0).start()).unwrap();
     let revision = old.client(0).put("key", "kept").await.unwrap();
-    let [from, to] = [&old, &new].map(|deployment| deployment.cluster.as_ref().unwrap().endpoints().join(","));
-    let endpoints = [format!("--from-journal-endpoints={from}"), format!("--journal-endpoints={to}")];
-    run(&["restore", "--from=journal:kubernetes", "--journal=restored"], &endpoints).unwrap();
-    old.stop().await;
+    let from = format!("--from-journal-endpoints={}", old.journal_endpoints().join(","));
+    let restore = ["restore", "--from=journal:kubernetes", "--journal=restored", &from];
+    local_cluster::run(&mut new.tool("etcd-adapter", &restore)).unwrap();
+    old.stop().await.unwrap();
 
-    let adapter = new.another(vec!["--journal=restored".into()]);
-    adapter.wait_ready(TIMEOUT).await.unwrap();
-    new.adapters.push(adapter);
+    new.add().unwrap().set_flag("journal", "restored");
+    new[0].restart().await.unwrap();
     assert_eq!(new.client(0).get("key").await.unwrap(), Some(("kept".into(), revision)));
-    new.stop().await;
+    new.stop().await.unwrap();
 }
 
 /// Returns the current revision, and the data that must survive a backup. That data has two parts: all keys, with their
@@ -178,8 +156,7 @@ fn served(ctl: &Etcdctl, lease: &str) -> (i64, (Value, Vec<String>)) {
 
 /// The status of a snapshot file according to `etcdutl`, which checks all of its pages.
 fn snapshot_status(file: &str) -> Value {
-    let repository = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    let etcdutl = local_cluster::etcd::etcdutl(repository).unwrap().expect("etcdutl can be built if etcdctl can");
+    let etcdutl = peer("etcdutl").expect("etcdutl can be built if etcdctl can");
     let output = Command::new(etcdutl).args(["snapshot", "status", file, "-w", "json"]).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     serde_json::from_slice(&output.stdout).unwrap()
@@ -188,13 +165,11 @@ fn snapshot_status(file: &str) -> Value {
 /// The flags to access the journal `name` with the certificate of `who`.
 fn journal_flags(cluster: &Cluster, who: &str, name: &str) -> Vec<String> {
     let endpoints = cluster.endpoints().join(",");
-    [flags_of(cluster, who), vec![format!("--journal={name}"), format!("--journal-endpoints={endpoints}")]].concat()
+    let place = [format!("--journal={name}"), format!("--journal-endpoints={endpoints}")];
+    [&cluster.certificate_files(who).unwrap().journal_flags()[..], &place].concat()
 }
 
 /// Runs `etcd-adapter` until it exits. Returns its output, as `Err` if it failed.
 fn run(args: &[&str], journal_flags: &[String]) -> Result<String, String> {
-    let output =
-        Command::new(sibling_program("etcd-adapter").unwrap()).args(args).args(journal_flags).output().unwrap();
-    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-    if output.status.success() { Ok(text) } else { Err(text) }
+    local_cluster::run(Command::new(sibling_program("etcd-adapter").unwrap()).args(args).args(journal_flags))
 }

@@ -2,26 +2,18 @@
 
 use std::time::Duration;
 
-use local_cluster::{Cluster, Options, get};
+use local_cluster::{Deployment, Options};
 
-use crate::support::{Deployment, TIMEOUT, wait_until};
+use crate::support::wait_until;
 
-fn flags(cluster: &Cluster) -> Vec<String> {
-    flags_of(cluster, "operator")
-}
-
-/// The flags to use the certificate issued to `name`.
-pub fn flags_of(cluster: &Cluster, name: &str) -> Vec<String> {
-    let certificate_files = cluster.certificate_files(name).unwrap();
-    [("ca", certificate_files.ca), ("cert", certificate_files.cert), ("key", certificate_files.key)]
-        .map(|(what, file)| format!("--journal-{what}-file={}", file.display()))
-        .into()
+async fn start() -> Deployment {
+    Deployment::separate(1).nodes(Options { tls: true, ..Options::default() }).start().await.unwrap()
 }
 
 #[tokio::test]
 async fn an_adapter_uses_renewed_certificates_without_a_restart() {
-    let deployment = Deployment::on(Options { tls: true, ..Options::default() }, 1, flags).await;
-    let cluster = deployment.cluster.as_ref().unwrap();
+    let deployment = start().await;
+    let cluster = deployment.cluster();
     let mut client = deployment.client(0);
     client.put("certificates", "old").await.unwrap();
 
@@ -38,30 +30,28 @@ async fn an_adapter_uses_renewed_certificates_without_a_restart() {
         client.put("certificates", "new").await.unwrap();
     }
     assert_eq!(&client.get("certificates").await.unwrap().unwrap().0[..], b"new");
-    deployment.stop().await;
+    deployment.stop().await.unwrap();
 }
 
 #[tokio::test]
 async fn an_adapter_without_a_certificate_reports_the_reason() {
-    let deployment = Deployment::on(Options { tls: true, ..Options::default() }, 1, flags).await;
-    let mut only_the_authority = flags(deployment.cluster.as_ref().unwrap());
-    only_the_authority.retain(|flag| flag.starts_with("--journal-ca-file"));
-    for (flags, reason) in [
-        (Vec::new(), "without TLS (--journal-ca-file)"),
-        (only_the_authority, "no client certificate is set (--journal-cert-file)"),
+    let mut deployment = start().await;
+    for (missing, reason) in [
+        (&["ca", "cert", "key"][..], "without TLS (--journal-ca-file)"),
+        (&["cert", "key"], "no client certificate is set (--journal-cert-file)"),
     ] {
-        let refused = deployment.another(flags);
+        let refused = deployment.add().unwrap();
+        missing.iter().for_each(|what| refused.remove_flag(&format!("journal-{what}-file")));
+        refused.start().unwrap();
         // The adapter waits some seconds for the journal before it reports the reason.
-        let log = || std::fs::read_to_string(refused.log()).unwrap();
         wait_until(reason, async || {
-            let page =
-                get(refused.metrics_endpoint(), "/readyz", TIMEOUT).await.map_or(String::new(), |page| page.body);
+            let page = refused.page("/readyz").await.map_or(String::new(), |page| page.body);
             let has_reason = |text: &str| text.contains("waiting for the journal: ") && text.contains(reason);
-            has_reason(&log()) && has_reason(&page) && page.contains(" failed: no-journal: ")
+            has_reason(&refused.log_text()) && has_reason(&page) && page.contains(" failed: no-journal: ")
         })
         .await;
-        assert!(refused.wait_ready(Duration::from_secs(1)).await.is_err(), "the adapter became ready");
+        assert!(refused.wait_ready_within(Duration::from_secs(1)).await.is_err(), "the adapter became ready");
         refused.kill9();
     }
-    deployment.stop().await;
+    deployment.stop().await.unwrap();
 }

@@ -2,25 +2,25 @@
 
 use std::time::Duration;
 
-use local_cluster::{certificate_files, issue};
+use local_cluster::{Deployment, certificate_files, issue};
 use serde_json::Value;
 
-use crate::support::{Deployment, Etcdctl, RunningCommand, with_certificate_auth};
+use crate::support::{Etcdctl, RunningCommand, require_certificates};
 
 #[tokio::test]
 async fn etcdctl_works_on_an_ephemeral_adapter() {
-    let deployment = Deployment::ephemeral().await;
-    let Some(ctl) = Etcdctl::of(&deployment.adapters) else { return };
+    let deployment = Deployment::ephemeral().start().await.unwrap();
+    let Some(ctl) = Etcdctl::of(&deployment) else { return };
     try_every_command(&ctl);
-    deployment.stop().await;
+    deployment.stop().await.unwrap();
 }
 
 #[tokio::test]
 async fn etcdctl_works_on_a_real_journal() {
-    let deployment = Deployment::on_a_journal(1).await;
-    let Some(ctl) = Etcdctl::of(&deployment.adapters) else { return };
+    let deployment = Deployment::separate(1).start().await.unwrap();
+    let Some(ctl) = Etcdctl::of(&deployment) else { return };
     try_every_command(&ctl);
-    deployment.stop().await;
+    deployment.stop().await.unwrap();
 }
 
 /// Users have no passwords here: the common name in a client's certificate is the user name.
@@ -29,8 +29,10 @@ async fn etcdctl_works_with_certificates_as_users() {
     let dir = tempfile::tempdir().unwrap();
     issue(dir.path(), &["adapter", "root", "alice"]).unwrap();
     let files = |name| certificate_files(dir.path(), name);
-    let deployment = Deployment::ephemeral_with(|port| with_certificate_auth(port, &files("adapter"))).await;
-    let Some(ctl) = Etcdctl::at(format!("https://{}", deployment.adapters[0].endpoint())) else { return };
+    let deployment = Deployment::ephemeral().prepare().await.unwrap();
+    require_certificates(&deployment[0], &files("adapter"));
+    deployment.start().await.unwrap();
+    let Some(ctl) = Etcdctl::at(format!("https://{}", deployment[0].endpoint())) else { return };
     let [root, alice] = ["root", "alice"].map(|name| ctl.with_certificate(files(name)));
 
     root.add_users(None);
@@ -43,20 +45,20 @@ async fn etcdctl_works_with_certificates_as_users() {
         assert!(alice.fails(forbidden).contains("permission denied"), "{forbidden:?}");
     }
     assert_eq!(root.stdout(&["get", "", "--prefix", "--keys-only"]), "app/a\n\nother\n\n");
-    deployment.stop().await;
+    deployment.stop().await.unwrap();
 }
 
 #[tokio::test]
 #[ignore = "a minute of load: part of `make soak`"]
 async fn etcdctl_check_perf_passes_its_throughput() {
-    let deployment = Deployment::on_a_journal(1).await;
-    let Some(ctl) = Etcdctl::of(&deployment.adapters) else { return };
+    let deployment = Deployment::separate(1).start().await.unwrap();
+    let Some(ctl) = Etcdctl::of(&deployment) else { return };
     let output = ctl.outcome(&["check", "perf", "--load", "s", "--auto-compact", "--auto-defrag"], "");
     let printed = String::from_utf8_lossy(&output.stdout);
     // Check only etcdctl's verdict on throughput. etcdctl also judges the slowest request, but that verdict depends
     // more on the machine than on the adapter.
     assert!(printed.contains("PASS: Throughput is"), "{printed}");
-    deployment.stop().await;
+    deployment.stop().await.unwrap();
 }
 
 fn try_every_command(ctl: &Etcdctl) {

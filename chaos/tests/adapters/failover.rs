@@ -6,11 +6,11 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use local_cluster::{Adapter, Cluster, Options, Signal, get};
+use local_cluster::{Adapter, Deployment, Options, Setup, Signal, get, peer};
 use serde_json::Value;
 use tokio::time::sleep;
 
-use crate::support::{Deployment, Etcdctl, TIMEOUT, kill_child, metric_value, wait_until, with_certificate_auth};
+use crate::support::{Etcdctl, TIMEOUT, metric_value, wait_until};
 
 /// Number of writers in a `SteadyLoad`. Each has one write in flight, so a crash may fail at most this many writes.
 const WRITERS: u64 = 4;
@@ -20,13 +20,8 @@ struct SteadyLoad(Child, BufReader<std::process::ChildStdout>);
 
 impl SteadyLoad {
     fn begin(deployment: &Deployment, duration: Duration) -> Option<SteadyLoad> {
-        let repository = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-        let Some(program) = local_cluster::etcd::clients(repository).unwrap() else {
-            local_cluster::skipped("there is no Go client");
-            return None;
-        };
-        let mut command = Command::new(program);
-        command.arg(format!("--endpoints={}", deployment.adapters[0].endpoint()));
+        let mut command = Command::new(peer("clients")?);
+        command.arg(format!("--endpoints={}", deployment[0].endpoint()));
         command.arg(format!("--steady={}s", duration.as_secs()));
         let mut clients = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
         let mut stdout_reader = BufReader::new(clients.stdout.take().unwrap());
@@ -56,17 +51,17 @@ impl SteadyLoad {
 /// A crash may fail the writes in flight, but an upgrade must not fail any request.
 #[tokio::test]
 async fn a_crash_fails_only_writes_in_flight_an_upgrade_fails_none() {
-    let deployment = Deployment::on_a_journal(2).await;
-    let first = &deployment.adapters[0];
+    let deployment = Deployment::separate(2).start().await.unwrap();
+    let first = &deployment[0];
     wait_until("the other adapter is available as a standby", async || {
         metric_value(first, "adapter_standby_adapters").await == 1
     })
     .await;
     let Some(steady) = SteadyLoad::begin(&deployment, Duration::from_secs(24)) else { return };
     sleep(Duration::from_secs(2)).await;
-    kill_child(first);
+    first.kill_child("child").unwrap();
     sleep(Duration::from_secs(2)).await;
-    first.wait_ready(TIMEOUT).await.unwrap();
+    first.wait_ready().await.unwrap();
     let forwarded_before = metric_value(first, "adapter_clients_forwarded_total").await;
     // SIGHUP restarts the adapter process gracefully, as for an upgrade. Its clients fail over and then return.
     first.send(Signal::HangUp);
@@ -75,42 +70,42 @@ async fn a_crash_fails_only_writes_in_flight_an_upgrade_fails_none() {
     assert!(report["failed_writes"].as_u64().unwrap() <= WRITERS, "{report}");
     assert!(metric_value(first, "adapter_clients_forwarded_total").await > forwarded_before);
     assert_eq!(metric_value(first, "adapter_starts_total").await, 3);
-    deployment.stop().await;
+    deployment.stop().await.unwrap();
 }
 
 #[tokio::test]
 async fn without_a_standby_clients_wait_for_the_restart() {
-    let deployment = Deployment::on_a_journal(1).await;
+    let deployment = Deployment::separate(1).start().await.unwrap();
     let Some(steady) = SteadyLoad::begin(&deployment, Duration::from_secs(6)) else { return };
     sleep(Duration::from_secs(2)).await;
-    kill_child(&deployment.adapters[0]);
+    deployment[0].kill_child("child").unwrap();
     let report = steady.end().await;
     assert!(report["failed_writes"].as_u64().unwrap() <= WRITERS, "{report}");
-    deployment.stop().await;
+    deployment.stop().await.unwrap();
 }
 
 #[tokio::test]
 async fn a_frozen_adapter_is_killed_and_its_clients_fail_over() {
-    let deployment = Deployment::on_a_journal(2).await;
-    let first = &deployment.adapters[0];
+    let deployment = Deployment::separate(2).start().await.unwrap();
+    let first = &deployment[0];
     let Some(steady) = SteadyLoad::begin(&deployment, Duration::from_secs(20)) else { return };
     sleep(Duration::from_secs(2)).await;
-    let child = first.child().expect("the adapter process is running");
+    let child = first.child("child").expect("the adapter process is running");
     assert!(Command::new("kill").args(["-STOP", &child.to_string()]).status().unwrap().success());
     let report = steady.end().await;
     assert!(report["failed_writes"].as_u64().unwrap() <= WRITERS, "{report}");
-    assert_ne!(first.child(), Some(child));
-    let log = std::fs::read_to_string(first.log()).unwrap();
+    assert_ne!(first.child("child"), Some(child));
+    let log = first.log_text();
     assert!(log.contains("the adapter is killed: it reports nothing any more"), "{log}");
-    deployment.stop().await;
+    deployment.stop().await.unwrap();
 }
 
 /// Nothing restarts a frozen supervisor. Its adapter process keeps serving, so the freeze would go unnoticed until a
 /// failover needs the supervisor. The adapter process must therefore report the freeze to the operator.
 #[tokio::test]
 async fn a_frozen_supervisor_is_reported_while_its_adapter_serves() {
-    let deployment = Deployment::on_a_journal(1).await;
-    let first = &deployment.adapters[0];
+    let deployment = Deployment::separate(1).start().await.unwrap();
+    let first = &deployment[0];
     let supervisor = first.pid().expect("the supervisor is running").to_string();
     assert!(Command::new("kill").args(["-STOP", &supervisor]).status().unwrap().success());
     wait_until("the adapter reports the frozen supervisor", async || {
@@ -118,7 +113,7 @@ async fn a_frozen_supervisor_is_reported_while_its_adapter_serves() {
     })
     .await;
     deployment.client(0).put("meanwhile", "served").await.unwrap();
-    deployment.stop().await;
+    deployment.stop().await.unwrap();
 }
 
 /// Writes access rules that allow everything to all users except `excluded`.
@@ -132,27 +127,11 @@ fn write_rules(path: &Path, excluded: Option<&str>) {
     std::fs::rename(next, path).unwrap();
 }
 
-/// The options for a cluster with these access rules, and with a certificate for each of `names`.
-fn options(rules: &Path, names: &[&str]) -> Options {
-    Options {
-        tls: true,
-        extra_clients: names.iter().map(|name| (*name).to_owned()).collect(),
-        flags: vec![format!("--rules={}", rules.display()), "--reload-interval=1s".into()],
-        ..Options::default()
-    }
-}
-
-/// The flags of an adapter whose connections to other machines use TLS, with certificates on both sides.
-fn tls_flags(cluster: &Cluster, name: &str, port: u16) -> Vec<String> {
-    let certificate_files = cluster.certificate_files(name).unwrap();
-    let files = [("ca", &certificate_files.ca), ("cert", &certificate_files.cert), ("key", &certificate_files.key)];
-    let journal = files.map(|(what, file)| format!("--journal-{what}-file={}", file.display()));
-    let files =
-        [("trusted-ca", &certificate_files.ca), ("cert", &certificate_files.cert), ("key", &certificate_files.key)];
-    let peers = files.map(|(what, file)| format!("--peer-{what}-file={}", file.display()));
-    let url = format!("https://127.0.0.1:{}", port + 1);
-    let urls = [format!("--listen-peer-urls={url}"), format!("--initial-advertise-peer-urls={url}")];
-    [&journal[..], &peers, &urls].concat()
+/// Two adapters with TLS everywhere, on nodes with these access rules. `users` get certificates, too.
+fn with_rules(rules: &Path, users: &[&str]) -> Setup {
+    let extra_clients = users.iter().map(|name| (*name).to_owned()).collect();
+    let flags = vec![format!("--rules={}", rules.display()), "--reload-interval=1s".into()];
+    Deployment::separate(2).tls().nodes(Options { extra_clients, flags, ..Options::default() })
 }
 
 #[tokio::test]
@@ -160,19 +139,28 @@ async fn clients_of_a_cut_off_adapter_fail_over_and_return() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("rules.toml");
     write_rules(&path, None);
-    let deployment = Deployment::on_each(options(&path, &["a1", "a2"]), 2, tls_flags).await;
-    let (first, second) = (&deployment.adapters[0], &deployment.adapters[1]);
+    let deployment = with_rules(&path, &[]).prepare().await.unwrap();
+    // Only the connections to other machines use TLS.
+    for adapter in deployment.iter() {
+        let url = format!("http://{}", adapter.endpoint());
+        ["listen-client-urls", "advertise-client-urls"].iter().for_each(|flag| adapter.set_flag(flag, &url));
+        ["cert-file", "key-file", "trusted-ca-file", "client-cert-auth"]
+            .iter()
+            .for_each(|flag| adapter.remove_flag(flag));
+    }
+    deployment.start().await.unwrap();
+    let (first, second) = (&deployment[0], &deployment[1]);
     wait_until("the other adapter is available as a standby", async || {
         metric_value(first, "adapter_standby_adapters").await == 1
     })
     .await;
     let Some(steady) = SteadyLoad::begin(&deployment, Duration::from_secs(30)) else { return };
     sleep(Duration::from_secs(1)).await;
-    let child = first.child();
+    let child = first.child("child");
 
     write_rules(&path, Some("a1"));
     wait_until("its clients are forwarded", async || metric_value(first, "adapter_clients_forwarded").await > 0).await;
-    let ctl = Etcdctl::of(&deployment.adapters[..1]).expect("the Go client is available");
+    let ctl = Etcdctl::of(&deployment[..1]).expect("the Go client is available");
     let member = |adapter: &Adapter| {
         let ctl = Etcdctl::at(adapter.endpoint().to_string()).expect("the Go client is available");
         let status: Value = serde_json::from_str(&ctl.stdout(&["endpoint", "status", "-w", "json"])).unwrap();
@@ -187,8 +175,8 @@ async fn clients_of_a_cut_off_adapter_fail_over_and_return() {
     wait_until("its clients have returned", async || metric_value(first, "adapter_clients_forwarded").await == 0).await;
     assert_ne!(member(first), member(second));
     steady.end().await;
-    assert_eq!(first.child(), child, "an outage of the journal must not restart the adapter");
-    deployment.stop().await;
+    assert_eq!(first.child("child"), child, "an outage of the journal must not restart the adapter");
+    deployment.stop().await.unwrap();
 }
 
 /// A client's TLS session terminates at the adapter that the client connected to, so a standby adapter never sees the
@@ -199,14 +187,9 @@ async fn au_12_a_forwarded_client_is_the_user_of_its_certificate() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("rules.toml");
     write_rules(&path, None);
-    let options = options(&path, &["a1", "a2", "root", "alice"]);
-    let deployment = Deployment::on_each(options, 2, |cluster, name, port| {
-        let files = cluster.certificate_files(name).unwrap();
-        [tls_flags(cluster, name, port), with_certificate_auth(port, &files)].concat()
-    })
-    .await;
-    let (first, cluster) = (&deployment.adapters[0], deployment.cluster.as_ref().unwrap());
-    let Some(ctl) = Etcdctl::at(format!("https://{}", first.endpoint())) else { return };
+    let deployment = with_rules(&path, &["root", "alice"]).start().await.unwrap();
+    let (first, cluster) = (&deployment[0], deployment.cluster());
+    let Some(ctl) = Etcdctl::at(first.client_url()) else { return };
     let [root, alice] = ["root", "alice"].map(|name| ctl.with_certificate(cluster.certificate_files(name).unwrap()));
     root.add_users(None);
     root.stdout(&["auth", "enable"]);
@@ -224,43 +207,37 @@ async fn au_12_a_forwarded_client_is_the_user_of_its_certificate() {
     assert_eq!(alice.stdout(&["put", "app/a", "1"]), "OK\n");
     assert!(alice.fails(&["put", "other", "1"]).contains("permission denied"));
     write_rules(&path, None);
-    first.wait_ready(TIMEOUT).await.unwrap();
-    deployment.stop().await;
+    first.wait_ready().await.unwrap();
+    deployment.stop().await.unwrap();
 }
 
 #[tokio::test]
 async fn srv_7_an_adapter_whose_name_is_in_use_exits_for_good() {
-    let deployment = Deployment::on_a_journal(1).await;
-    let first = &deployment.adapters[0];
-    let child = first.child();
-    let other = deployment.another(vec![format!("--name={}", first.name())]);
-    let end = other.wait_end(TIMEOUT).await.expect("the second adapter exits");
-    assert_eq!(end.code(), Some(3), "{}", other.log_end());
-    first.wait_ready(TIMEOUT).await.unwrap();
-    assert_eq!(first.child(), child);
-    deployment.stop().await;
+    let mut deployment = Deployment::separate(1).start().await.unwrap();
+    let (other, first) = (deployment.add().unwrap(), &deployment[0]);
+    let child = first.child("child");
+    other.set_flag("name", first.name());
+    other.start().unwrap();
+    assert_eq!(other.wait_end().await.unwrap().code(), Some(3), "{}", other.log_end());
+    first.wait_ready().await.unwrap();
+    assert_eq!(first.child("child"), child);
+    deployment.stop().await.unwrap();
 }
 
 #[tokio::test]
 async fn sighup_reloads_valid_configuration_only() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("adapter.yaml");
-    let written = std::cell::RefCell::new(String::new());
-    let deployment = Deployment::on_each(Options::default(), 1, |cluster, name, port| {
-        let (data, journal) = (dir.path().join("data"), cluster.endpoints().join(","));
-        let [client, metrics] = [port, port + 2].map(|port| format!("http://127.0.0.1:{port}"));
-        *written.borrow_mut() = format!(
-            "name: {name}\ndata-dir: {}\njournal-endpoints: {journal}\nlisten-client-urls: {client}\n\
-             advertise-client-urls: {client}\nlisten-metrics-urls: {metrics}\nlog-format: console\n",
-            data.display()
-        );
-        std::fs::write(&path, &*written.borrow()).unwrap();
-        vec![format!("--config-file={}", path.display())]
-    })
-    .await;
-    let first = &deployment.adapters[0];
-    let child = first.child();
-    let good = written.into_inner();
+    let deployment = Deployment::separate(1).prepare().await.unwrap();
+    let (first, path) = (&deployment[0], deployment.path("adapter.yaml"));
+    let (data, journal) = (deployment.path("data"), deployment.journal_endpoints().join(","));
+    let (name, client, metrics) = (first.name(), first.client_url(), first.metrics_endpoint());
+    let good = format!(
+        "name: {name}\ndata-dir: {data}\njournal-endpoints: {journal}\nlisten-client-urls: {client}\n\
+         advertise-client-urls: {client}\nlisten-metrics-urls: http://{metrics}\nlog-format: console\n"
+    );
+    std::fs::write(&path, &good).unwrap();
+    first.set_flag("config-file", &path);
+    deployment.start().await.unwrap();
+    let child = first.child("child");
     let bad = [
         (good.clone() + "max-txn-ops: many\n", "write a number"),
         (good.replace("/data\n", "/elsewhere\n"), "restart the service to change these settings: data-dir"),
@@ -268,18 +245,17 @@ async fn sighup_reloads_valid_configuration_only() {
     for (text, error_text) in bad {
         std::fs::write(&path, text).unwrap();
         first.send(Signal::HangUp);
-        let log = || std::fs::read_to_string(first.log()).unwrap();
-        wait_until(error_text, async || log().contains(error_text)).await;
+        first.wait_log(error_text).await.unwrap();
     }
     // If the adapter process crashes while the file is still invalid, the next process must use the old configuration.
-    kill_child(first);
-    wait_until("the next process is ready", async || first.child() != child && first.wait_ready(TIMEOUT).await.is_ok())
+    first.kill_child("child").unwrap();
+    wait_until("the next process is ready", async || first.child("child") != child && first.wait_ready().await.is_ok())
         .await;
     std::fs::write(&path, good + "max-txn-ops: 1\n").unwrap();
     first.send(Signal::HangUp);
-    let Some(ctl) = Etcdctl::of(&deployment.adapters) else { return };
+    let Some(ctl) = Etcdctl::of(&deployment) else { return };
     let two = "\nput a 1\nput b 1\n\n\n";
     wait_until("the new limit is in force", async || !ctl.outcome(&["txn"], two).status.success()).await;
     assert_eq!(ctl.stdout_with_input(&["txn"], "\nput a 1\n\n\n").trim(), "SUCCESS\n\nOK");
-    deployment.stop().await;
+    deployment.stop().await.unwrap();
 }

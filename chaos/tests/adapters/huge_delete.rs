@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
+use local_cluster::{Adapter, Client, Deployment};
 use proto::etcd::maintenance_client::MaintenanceClient;
 use proto::etcd::request_op::Request;
 use proto::etcd::watch_client::WatchClient;
@@ -14,9 +15,6 @@ use proto::etcd::{
     WatchRequest,
 };
 use tokio::time::{Instant, sleep, timeout};
-
-use crate::support::{Client, Deployment};
-use local_cluster::{Adapter, Options};
 
 /// Number of puts in one transaction.
 const PUTS: u64 = 1000;
@@ -34,9 +32,9 @@ fn everything() -> (Bytes, Bytes) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_huge_delete_stops_no_adapter_and_leaves_all_of_them_equal() {
-    let flags = || vec![format!("--max-txn-ops={PUTS}"), "--quota-backend-bytes=8589934592".to_owned()];
-    let deployment = Deployment::on(Options::default(), 3, |_| flags()).await;
-    let processes = || deployment.adapters.iter().map(Adapter::pids).collect::<Vec<_>>();
+    let flags = [format!("--max-txn-ops={PUTS}"), "--quota-backend-bytes=8589934592".to_owned()];
+    let mut deployment = Deployment::separate(3).flags(flags).start().await.unwrap();
+    let processes = || deployment.iter().map(Adapter::pids).collect::<Vec<_>>();
     let before = processes();
     let began = Instant::now();
     fill(&deployment.client(0)).await;
@@ -45,7 +43,7 @@ async fn a_huge_delete_stops_no_adapter_and_leaves_all_of_them_equal() {
 
     let watching = tokio::spawn(watch_deletions(deployment.client(1), written + 1));
     let read = |serializable| {
-        let readers = deployment.adapters.iter().map(|it| tokio::spawn(slowest_get(Client::of(it), serializable)));
+        let readers = deployment.iter().map(|it| tokio::spawn(slowest_get(it.client(), serializable)));
         readers.collect::<Vec<_>>()
     };
     let (serializable, linearizable) = (read(true), read(false));
@@ -59,28 +57,28 @@ async fn a_huge_delete_stops_no_adapter_and_leaves_all_of_them_equal() {
     assert_eq!(seen, keys());
     println!("    a watcher with previous values has all deletions after {:.1?}", began.elapsed());
     let revision = deployment.client(0).put("small", "deleted").await.unwrap();
-    for (adapter, reader) in deployment.adapters.iter().zip(serializable) {
+    for (adapter, reader) in deployment.iter().zip(serializable) {
         let (gets, slowest) = reader.await.unwrap();
         println!("    {}: {gets} gets meanwhile, the slowest in {slowest:.1?}", adapter.name());
         assert!(slowest < Duration::from_secs(1), "a get from {} took {slowest:?}", adapter.name());
     }
     // As with etcd, linearizable reads wait for all earlier entries of the journal, including the deletion.
-    for (adapter, reader) in deployment.adapters.iter().zip(linearizable) {
+    for (adapter, reader) in deployment.iter().zip(linearizable) {
         println!("    {}: the slowest linearizable get took {:.1?}", adapter.name(), reader.await.unwrap().1);
     }
     assert_eq!(processes(), before, "an adapter was restarted");
 
-    let fourth = deployment.another(flags());
+    let fourth = deployment.add().unwrap();
+    fourth.start().unwrap();
     let began = Instant::now();
-    fourth.wait_ready(TIMEOUT).await.unwrap();
+    fourth.wait_ready_within(TIMEOUT).await.unwrap();
     println!("    an adapter without a store is ready after {:.1?}", began.elapsed());
     let mut hashes = Vec::new();
-    for adapter in deployment.adapters.iter().chain([&fourth]) {
+    for adapter in deployment.iter() {
         hashes.push(hash(adapter, revision).await);
     }
     assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
-    assert!(!fourth.stop(Duration::from_secs(30)).await, "the fourth adapter had to be killed");
-    deployment.stop().await;
+    deployment.stop().await.unwrap();
 }
 
 async fn fill(client: &Client) {
@@ -133,6 +131,6 @@ async fn slowest_get(mut client: Client, serializable: bool) -> (usize, Duration
 }
 
 async fn hash(adapter: &Adapter, revision: i64) -> u32 {
-    let mut maintenance = MaintenanceClient::new(Client::of(adapter).channel);
+    let mut maintenance = MaintenanceClient::new(adapter.client().channel);
     maintenance.hash_kv(HashKvRequest { revision }).await.unwrap().into_inner().hash
 }

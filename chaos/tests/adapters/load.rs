@@ -3,11 +3,9 @@
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use local_cluster::Signal;
+use local_cluster::{Deployment, Signal};
 use serde_json::Value;
 use tokio::time::sleep;
-
-use crate::support::Deployment;
 
 const RATE: u64 = 500;
 
@@ -17,8 +15,8 @@ const RATE: u64 = 500;
 /// omission.
 #[tokio::test]
 async fn an_open_loop_measures_the_whole_cost_of_a_pause() {
-    let deployment = Deployment::ephemeral().await;
-    let endpoint = deployment.adapters[0].endpoint().to_string();
+    let deployment = Deployment::ephemeral().start().await.unwrap();
+    let endpoint = deployment[0].endpoint().to_string();
     let load = |flags: &[&str]| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_chaos"));
         command.args(["load", "--endpoints", &endpoint, "--clients=8", "--warm-up=0", "--seconds=1"]).args(flags);
@@ -31,9 +29,9 @@ async fn an_open_loop_measures_the_whole_cost_of_a_pause() {
         load(&["--profile=txn", "--against", &endpoint]),
     ];
     sleep(Duration::from_millis(400)).await;
-    deployment.adapters[0].send(Signal::Stop);
+    deployment[0].send(Signal::Stop);
     sleep(Duration::from_millis(400)).await;
-    deployment.adapters[0].send(Signal::Continue);
+    deployment[0].send(Signal::Continue);
     let outputs = running.map(|load| {
         let output = load.wait_with_output().unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -51,5 +49,5 @@ async fn an_open_loop_measures_the_whole_cost_of_a_pause() {
     assert!(closed.0 > RATE && closed.1 < paused, "the pause must barely affect a closed loop: {closed:?}");
     assert!(open.0 <= RATE && open.1 > paused, "the pause must raise the p99 of an open loop: {open:?}");
     assert!(outputs[2].contains("ratio answers per second") && outputs[2].contains("delete"), "{}", outputs[2]);
-    deployment.stop().await;
+    deployment.stop().await.unwrap();
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use etcd_http2::frame::{self, PREFACE, flag, kind};
 use etcd_http2::{fuzz, hpack};
+use local_cluster::{Client, Deployment};
 use prost::encoding;
 use proto::etcd::auth_client::AuthClient;
 use proto::etcd::*;
@@ -18,7 +19,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::support::{Client, Deployment, TIMEOUT, metric_value, wait_until};
+use crate::support::{TIMEOUT, metric_value, wait_until};
 
 const BUDGET_BYTES: u64 = 128 << 20;
 /// Calls of each method that are open at once.
@@ -185,12 +186,12 @@ fn status_bytes(pid: u32, name: &str) -> u64 {
 async fn attack_every_method(calls: fn(&Method, &str) -> Option<Vec<bytes::Bytes>>) {
     let only = std::env::var("ONLY_METHODS").unwrap_or_default();
     for method in schema::METHODS.iter().filter(|method| only.split(',').any(|word| method.path.ends_with(word))) {
-        let flags = |_| vec![format!("--max-client-memory-bytes={BUDGET_BYTES}"), "--bcrypt-cost=6".to_owned()];
-        let deployment = Deployment::ephemeral_with(flags).await;
-        let (adapter, mut other) = (&deployment.adapters[0], deployment.client(0));
+        let flags = [format!("--max-client-memory-bytes={BUDGET_BYTES}"), "--bcrypt-cost=6".to_owned()];
+        let deployment = Deployment::ephemeral().flags(flags).start().await.unwrap();
+        let (adapter, mut other) = (&deployment[0], deployment.client(0));
         let token = tenant(&other).await;
         if let Some(connections) = calls(method, &token) {
-            let pid = adapter.child().or(adapter.pid()).unwrap();
+            let pid = adapter.child("child").or(adapter.pid()).unwrap();
             let idle = status_bytes(pid, "VmRSS");
             let open = attack(adapter.endpoint(), connections).await;
             let mut put = tonic::Request::new(PutRequest {
@@ -209,7 +210,7 @@ async fn attack_every_method(calls: fn(&Method, &str) -> Option<Vec<bytes::Bytes
             assert!(grown < 2 * BUDGET_BYTES, "{}: {} MiB above the idle size", method.path, grown >> 20);
         }
         drop(other);
-        deployment.stop().await;
+        deployment.stop().await.unwrap();
     }
 }
 

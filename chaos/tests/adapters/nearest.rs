@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use local_cluster::{Adapter, Options};
+use local_cluster::{Adapter, Deployment, Options};
 
-use crate::support::{Deployment, TIMEOUT};
+use crate::support::TIMEOUT;
 
 #[tokio::test]
 async fn reads_through_the_nearest_node_are_never_stale() {
@@ -16,7 +16,7 @@ async fn reads_through_the_nearest_node_are_never_stale() {
     };
     tokio::time::timeout(TIMEOUT, found).await.expect("two adapters have a follower in their zone");
     read_while_nodes_restart(&deployment).await;
-    deployment.stop().await;
+    deployment.stop().await.unwrap();
 }
 
 #[tokio::test]
@@ -24,24 +24,24 @@ async fn among_five_voters_adapters_read_from_the_leader_alone() {
     let deployment = in_zones(5).await;
     read_while_nodes_restart(&deployment).await;
     assert_eq!(near_readers(&deployment), 0);
-    deployment.stop().await;
+    deployment.stop().await.unwrap();
 }
 
 /// Each node has a zone of its own, and the first three zones have an adapter.
 async fn in_zones(nodes: usize) -> Deployment {
-    let options = Options { nodes: Some(nodes), zones: Some(Duration::from_millis(10)), ..Options::default() };
-    Deployment::on(options, 3, |_| Vec::new()).await
+    let options = Options { nodes: Some(nodes), ..Options::default() };
+    Deployment::separate(3).nodes(options).zones(Duration::from_millis(10)).start().await.unwrap()
 }
 
 /// How many adapters have ever read from a follower.
 fn near_readers(deployment: &Deployment) -> usize {
-    let reads_near = |adapter: &&Adapter| std::fs::read_to_string(adapter.log()).unwrap().contains("a near follower");
-    deployment.adapters.iter().filter(reads_near).count()
+    let reads_near = |adapter: &&Adapter| adapter.log_text().contains("a near follower");
+    deployment.iter().filter(reads_near).count()
 }
 
 /// Kills and starts each node in turn. Every put must be visible in the next zone at once.
 async fn read_while_nodes_restart(deployment: &Deployment) {
-    let cluster = deployment.cluster.as_ref().unwrap();
+    let cluster = deployment.cluster();
     let mut clients = [0, 1, 2].map(|number| deployment.client(number));
     let mut written = 0;
     for node in cluster.nodes() {

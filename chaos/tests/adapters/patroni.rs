@@ -1,14 +1,13 @@
 //! PostgreSQL managed by Patroni, which does leader election and failover through an adapter's JSON gateway.
 
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use local_cluster::skipped;
-use local_cluster::{get, procfs};
+use local_cluster::{Deployment, get, procfs, skipped};
 
-use crate::support::{Deployment, wait_until};
+use crate::support::wait_until;
 
 /// PostgreSQL refuses to run as root, so it runs as this user, which Debian's package creates.
 const USER: &str = "postgres";
@@ -24,10 +23,9 @@ struct Database {
 }
 
 impl Database {
-    fn start(number: usize, dir: &Path, programs: &str, etcd: &str) -> Database {
-        let free = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-        let [rest, sql] = free.each_ref().map(|listener| listener.local_addr().unwrap());
-        drop(free);
+    fn start(number: usize, dir: &Path, programs: &str, deployment: &Deployment) -> Database {
+        let (rest, sql, etcd) =
+            (deployment.spare_address(), deployment.spare_address(), deployment.endpoints().join(","));
         let (data, at) = (dir.join(format!("data{number}")), dir.display());
         let config = format!(
             "scope: test\n\
@@ -101,13 +99,12 @@ async fn patroni_fails_over_postgresql_through_adapters() {
     if programs.is_empty() {
         return skipped("Patroni on adapters: there is no PostgreSQL");
     }
-    let deployment = Deployment::on_a_journal(2).await;
-    let etcd = deployment.adapters.iter().map(|adapter| adapter.endpoint().to_string()).collect::<Vec<_>>().join(",");
+    let deployment = Deployment::separate(2).start().await.unwrap();
     let dir = tempfile::tempdir().unwrap();
     if is_root() {
         assert!(Command::new("chown").arg(USER).arg(dir.path()).status().unwrap().success());
     }
-    let mut databases = [1, 2].map(|number| Database::start(number, dir.path(), &programs, &etcd));
+    let mut databases = [1, 2].map(|number| Database::start(number, dir.path(), &programs, &deployment));
     wait_until("one database is the leader, and the other its replica", async || {
         let [one, two] = &databases;
         (one.has_role("/leader").await && two.has_role("/replica").await)
@@ -123,12 +120,12 @@ async fn patroni_fails_over_postgresql_through_adapters() {
         .await;
 
     // Kill one adapter as well as the leading database. The replica's Patroni must take over through the other adapter.
-    deployment.adapters[0].kill9();
+    deployment[0].kill9();
     leader.kill();
     wait_until("the replica takes over", async || replica.has_role("/leader").await).await;
     let insert = "insert into t values (8)";
     wait_until("the replica accepts writes", async || replica.sql(&programs, insert).is_some()).await;
     assert_eq!(replica.sql(&programs, "select sum(x) from t").as_deref(), Some("15"));
     drop(databases);
-    deployment.stop().await;
+    deployment.stop().await.unwrap();
 }

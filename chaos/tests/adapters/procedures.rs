@@ -10,10 +10,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Instant;
 
-use local_cluster::{Adapter, AdapterOptions, Cluster, Options, Process, etcd, sibling_program};
+use local_cluster::{Adapter, Cluster, Deployment, Options, Process, peer, repository, run, sibling_program};
 
-use crate::certificates::flags_of;
-use crate::support::{Etcdctl, TIMEOUT, wait_until, with_certificate_auth};
+use crate::support::{Etcdctl, TIMEOUT, lose_all_nodes, require_certificates, restart_nodes, wait_until};
 
 /// Limit on the commands of a procedure, including the one that sets up the shell.
 const COMMANDS_MAX: usize = 5;
@@ -33,18 +32,21 @@ async fn the_pages_on_backup_and_lost_majority_work_as_written() {
         flags: vec![format!("--rules={}", rules.display())],
         ..Options::default()
     };
-    let cluster = Cluster::start(options).await.unwrap();
-    // The last adapter stands for the old side of a move.
-    let [first, second, third, old] = [0, 1, 2, 3].map(|number| adapter(&cluster, dir.path(), number));
-    let adapters = [&first, &second, &third];
-    let Some(mut operator) = Operator::new(&cluster, dir.path(), adapters, &old) else { return };
+    let mut deployment = Deployment::separate(0).nodes(options).flags(["--bcrypt-cost=4"]).start().await.unwrap();
+    let [first, second, third] = [(); 3].map(|()| deployment.add().unwrap());
+    // This adapter stands for the old side of a move.
+    let moved = Deployment::ephemeral().flags(["--name=old", "--bcrypt-cost=4"]).prepare().await.unwrap();
+    let (cluster, adapters, old) = (deployment.cluster(), [&first, &second, &third], moved[0].clone());
+    let certificate = cluster.certificate_files("adapter-cp1").unwrap();
+    adapters.iter().chain([&&old]).for_each(|adapter| require_certificates(adapter, &certificate));
+    adapters.iter().for_each(|adapter| adapter.set_flags(certificate.journal_flags()));
+    let Some(mut operator) = Operator::new(&deployment, dir.path(), &old) else { return };
 
-    old.start().unwrap();
-    old.wait_ready(TIMEOUT).await.unwrap();
-    let ctl = etcdctl(&cluster, &old);
+    moved.start().await.unwrap();
+    let ctl = etcdctl(cluster, &old);
     ctl.add_users(Some("PASSWORD"));
     ctl.stdout(&["auth", "enable"]);
-    put(&cluster, &old, "a").await;
+    put(cluster, &old, "a").await;
     operator.run("Move a cluster");
     operator.run("Import");
     start(adapters).await;
@@ -57,9 +59,9 @@ async fn the_pages_on_backup_and_lost_majority_work_as_written() {
     let unit = unit.split("ExecStart=/usr/bin/").nth(1).unwrap().split("\n#").next().unwrap();
     let _archiver = operator.spawn(unit, "archiver.log");
     operator.run("Save a snapshot");
-    put(&cluster, &first, "b").await;
+    put(cluster, &first, "b").await;
     operator.moment = Instant::now();
-    put(&cluster, &first, "c").await;
+    put(cluster, &first, "c").await;
     operator.wait_archived(3).await;
     assert!(operator.run("Archive continuously").contains("kubernetes"));
 
@@ -72,63 +74,62 @@ async fn the_pages_on_backup_and_lost_majority_work_as_written() {
 
     let printed = operator.run("Restore");
     assert!(printed.contains("Not restored: 1 writes beyond the source"), "{printed}");
-    all_serve(&cluster, adapters, "ab").await;
+    all_serve(cluster, adapters, "ab").await;
     let printed = operator.run("Restore");
-    all_serve(&cluster, adapters, "a").await;
+    all_serve(cluster, adapters, "a").await;
     let closed = printed.split('`').find(|word| word.starts_with("kubernetes.closed-")).unwrap();
     operator.replacements.push(("kubernetes.closed-3", closed.into()));
     operator.run("Restore");
 
     let nodes = cluster.nodes();
-    nodes[..2].iter().for_each(|node| node.kill9());
-    nodes[..2].iter().for_each(|node| node.start().unwrap());
+    restart_nodes(&nodes[..2], |_| ());
     let check = operator.take("If the nodes can come back");
     wait_until("the cluster has no problems", async || is_sound(operator.try_run(&check))).await;
 
     // The remaining node lacks the last write.
     nodes[2].kill9();
-    put(&cluster, &second, "d").await;
+    put(cluster, &second, "d").await;
     nodes[..2].iter().for_each(|node| node.kill9());
     nodes[..2].iter().for_each(|node| node.wipe().unwrap());
     nodes.iter().for_each(|node| node.start().unwrap());
     let printed = operator.run("If their disks are gone for good");
     assert!(printed.contains("no known adapter acknowledged more"), "{printed}");
-    all_serve(&cluster, adapters, "ad").await;
+    all_serve(cluster, adapters, "ad").await;
 
     nodes.iter().for_each(|node| node.kill9());
     let set_aside = operator.take("If a rebuild is not possible");
     let rescue = operator.take("If a rebuild is not possible");
     assert!(operator.try_run(&rescue).unwrap_err().contains("start new nodes"));
     operator.try_run(&set_aside).unwrap();
-    start_new_nodes(&cluster).await;
+    lose_all_nodes(&deployment).await;
     let printed = operator.try_run(&rescue).unwrap();
     assert!(printed.contains("could not be closed") && !printed.contains("could not be asked"), "{printed}");
-    all_serve(&cluster, adapters, "ad").await;
+    all_serve(cluster, adapters, "ad").await;
 
-    put(&cluster, &first, "e").await;
+    put(cluster, &first, "e").await;
     for adapter in adapters {
-        adapter.stop(TIMEOUT).await;
+        adapter.stop().await.unwrap();
     }
-    start_new_nodes(&cluster).await;
+    lose_all_nodes(&deployment).await;
     operator.run("If a rebuild is not possible");
     start(adapters).await;
-    all_serve(&cluster, adapters, "ade").await;
+    all_serve(cluster, adapters, "ade").await;
 
     for adapter in adapters {
-        adapter.stop(TIMEOUT).await;
-        std::fs::remove_dir_all(adapter.dir()).unwrap();
+        adapter.stop().await.unwrap();
+        std::fs::remove_dir_all(adapter.data_dir()).unwrap();
     }
     wait_until("all nodes are current", async || is_sound(operator.try_run(&check))).await;
     cluster.stop().await;
     std::fs::remove_dir_all(nodes[2].dir().with_extension("old")).unwrap();
     operator.try_run(&set_aside).unwrap();
-    start_new_nodes(&cluster).await;
+    lose_all_nodes(&deployment).await;
     operator.run("If no store is left, and for other journals");
     start(adapters).await;
-    all_serve(&cluster, adapters, "ade").await;
+    all_serve(cluster, adapters, "ade").await;
 
     // The archiver was never restarted, and has followed through all of this.
-    put(&cluster, &first, "f").await;
+    put(cluster, &first, "f").await;
     operator.wait_archived(4).await;
     assert!(operator.blocks.values().all(VecDeque::is_empty), "not run: {:?}", operator.blocks);
 }
@@ -155,10 +156,11 @@ struct Operator {
 
 impl Operator {
     /// Returns `None` if etcd's tools cannot be built.
-    fn new(cluster: &Cluster, dir: &Path, adapters: [&Adapter; 3], old: &Adapter) -> Option<Operator> {
-        Etcdctl::at(String::new())?;
-        symlink(etcd::etcdctl(repository()).unwrap()?, dir.join("etcdctl")).unwrap();
-        symlink(etcd::etcdutl(repository()).unwrap()?, dir.join("etcdutl")).unwrap();
+    fn new(deployment: &Deployment, dir: &Path, old: &Adapter) -> Option<Operator> {
+        let cluster = deployment.cluster();
+        for program in ["etcdctl", "etcdutl"] {
+            symlink(peer(program)?, dir.join(program)).unwrap();
+        }
         for program in ["etcd-adapter", "journal"] {
             symlink(sibling_program(program).unwrap(), dir.join(program)).unwrap();
         }
@@ -169,18 +171,17 @@ impl Operator {
             assert!(lines.filter(|line| !line.ends_with('\\')).count() <= COMMANDS_MAX, "{heading}");
         }
         let text = |path: PathBuf| path.display().to_string();
-        let spare_port = |which| format!("127.0.0.1:{}", cluster.adapter_port(9, which));
         let mut replacements = vec![
             ("10.0.2.1:2379", old.endpoint().to_string()),
-            ("127.0.0.1:2384", spare_port(0)),
-            ("127.0.0.1:2399", spare_port(1)),
+            ("127.0.0.1:2384", deployment.spare_address().to_string()),
+            ("127.0.0.1:2399", deployment.spare_address().to_string()),
             ("s3://backup/prod", text(dir.join("archive"))),
             ("/var/cache/etcd-archiver", text(dir.into())),
             ("/etc/etcd-archiver/ca.crt", "ca.pem".into()),
             ("/etc/etcd-archiver/tls.crt", "archiver.pem".into()),
             ("/etc/etcd-archiver/tls.key", "archiver.key".into()),
             ("/var/lib/journal", text(cluster.node(2).dir())),
-            ("/run/etcd-adapter", text(adapters[0].dir())),
+            ("/run/etcd-adapter", text(deployment[0].data_dir())),
             ("--fence true", "--fence true --wait 0s".into()),
             ("pki/admin/ca.crt", "ca.pem".into()),
             ("pki/admin/tls.crt", "ops-admin.pem".into()),
@@ -190,7 +191,7 @@ impl Operator {
             ("etcd-client.key", "client.key".into()),
         ];
         replacements.extend(["10.0.0.1:7400", "10.0.0.2:7400", "10.0.0.3:7400"].into_iter().zip(cluster.endpoints()));
-        let endpoints = adapters.map(|adapter| adapter.endpoint().to_string());
+        let endpoints = deployment.endpoints();
         replacements.extend(["10.0.0.11:2379", "10.0.0.12:2379", "10.0.0.13:2379"].into_iter().zip(endpoints));
         let certificates = cluster.certificate_files("client").unwrap().ca.parent().unwrap().into();
         Some(Operator { blocks, setup, replacements, moment: Instant::now(), dir: dir.into(), certificates })
@@ -208,10 +209,9 @@ impl Operator {
     }
 
     fn try_run(&self, block: &str) -> Result<String, String> {
-        let output = self.shell(&format!("{}{block}", self.setup)).output().unwrap();
-        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-        println!("$ {block}{text}");
-        if output.status.success() { Ok(text) } else { Err(text) }
+        let printed = run(&mut self.shell(&format!("{}{block}", self.setup)));
+        println!("$ {block}{}", printed.as_ref().unwrap_or_else(|printed| printed));
+        printed
     }
 
     /// Starts a service, which does not have the administrator's variables.
@@ -257,43 +257,15 @@ fn blocks(page: &str) -> BTreeMap<String, VecDeque<String>> {
     blocks
 }
 
-fn repository() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
-}
-
 fn read(path: &str) -> String {
     std::fs::read_to_string(repository().join(path)).unwrap()
-}
-
-/// An adapter that requires client certificates. Number 3 has no journal.
-fn adapter(cluster: &Cluster, dir: &Path, number: usize) -> Adapter {
-    let (name, client_port) = (format!("cp{}", number + 1), cluster.adapter_port(number, 0));
-    let mut flags = with_certificate_auth(client_port, &cluster.certificate_files("adapter-cp1").unwrap());
-    flags.push("--bcrypt-cost=4".into());
-    let mut journal = Vec::new();
-    if number < 3 {
-        flags.extend(flags_of(cluster, "adapter-cp1"));
-        journal = cluster.endpoints();
-    }
-    let home = dir.join(&name);
-    Adapter::prepare(AdapterOptions { name, home, store: None, client_port, journal, program: None, flags }).unwrap()
 }
 
 async fn start(adapters: [&Adapter; 3]) {
     adapters.iter().for_each(|adapter| adapter.start().unwrap());
     for adapter in adapters {
-        adapter.wait_ready(TIMEOUT).await.unwrap();
+        adapter.wait_ready().await.unwrap();
     }
-}
-
-/// Starts empty nodes at the old addresses.
-async fn start_new_nodes(cluster: &Cluster) {
-    cluster.nodes().iter().for_each(|node| node.kill9());
-    for node in cluster.nodes() {
-        node.wipe().unwrap();
-        node.start().unwrap();
-    }
-    cluster.wait_ready().await.unwrap();
 }
 
 fn etcdctl(cluster: &Cluster, adapter: &Adapter) -> Etcdctl {

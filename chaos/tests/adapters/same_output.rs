@@ -1,30 +1,25 @@
 //! Compares the output of etcdctl for an adapter with its output for etcd. Only ids, addresses, sizes and
 //! times may differ.
 
-use std::path::Path;
 use std::time::Duration;
 
-use local_cluster::etcd::Etcd;
+use local_cluster::Deployment;
+use local_cluster::members::{Program, stock};
 use serde_json::Value;
 
-use crate::support::{Deployment, Etcdctl, RunningCommand};
+use crate::support::{Etcdctl, RunningCommand};
 
 #[tokio::test]
 async fn etcdctl_prints_the_same_for_an_adapter_and_etcd() {
-    let repository = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    let Some(program) = local_cluster::etcd::program(repository).unwrap() else {
-        return local_cluster::skipped("etcd cannot be built");
-    };
-    let dir = tempfile::tempdir().unwrap();
-    let etcd = Etcd::alone(&program, dir.path()).await.unwrap();
-    let deployment = Deployment::ephemeral().await;
-    let (Some(theirs), Some(ours)) = (Etcdctl::at(etcd.endpoints()), Etcdctl::of(&deployment.adapters)) else { return };
+    let Some(stock) = stock("3.7") else { return };
+    let etcd = Deployment::members(1).stock(stock).start_as(Program::Stock).await.unwrap();
+    let deployment = Deployment::ephemeral().start().await.unwrap();
+    let (Some(theirs), Some(ours)) = (Etcdctl::of(&etcd), Etcdctl::of(&deployment)) else { return };
     let mut pair = Pair { sides: [Side::of(theirs), Side::of(ours)], compared: 0, differences: Vec::new() };
     compare(&mut pair);
     println!("    etcdctl: {} outputs compared", pair.compared);
     assert!(pair.differences.is_empty(), "{}", pair.differences.join("\n"));
-    deployment.stop().await;
-    etcd.stop().await;
+    deployment.stop().await.unwrap();
 }
 
 fn compare(pair: &mut Pair) {

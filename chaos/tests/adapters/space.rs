@@ -9,10 +9,10 @@ use std::time::Duration;
 use etcd_replica::partitions::TABLE_KEY;
 use etcd_replica::store::{Batch, Depth, KnownRows, Origin, RocksOptions, Store, row_bytes};
 use etcd_state::mvcc::{At, Revision, Row, State};
-use local_cluster::Options;
+use local_cluster::{Client, Deployment, Options};
 use proto::etcd::{CompactionRequest, DeleteRangeRequest};
 
-use crate::support::{Client, Deployment, metric_value, wait_until};
+use crate::support::{metric_value, wait_until};
 
 /// A disk on which about 13 MiB of entries fit, and 4 MiB of a checkpoint beside them.
 const NODE_FLAGS: [&str; 4] = ["--disk-quota=32MiB", "--segment-size=1MiB", "--entry-max=256KiB", "--space-low=16MiB"];
@@ -21,8 +21,8 @@ const NODE_FLAGS: [&str; 4] = ["--disk-quota=32MiB", "--segment-size=1MiB", "--e
 /// data.
 async fn fill_and_delete(tail_bytes: u64, given_up: u64) {
     let options = Options { nodes: Some(1), flags: NODE_FLAGS.map(str::to_owned).to_vec(), ..Options::default() };
-    let flags = vec![format!("--checkpoint-tail-bytes={tail_bytes}"), "--max-request-bytes=150000".to_owned()];
-    let deployment = Deployment::on(options, 1, |_| flags.clone()).await;
+    let flags = [format!("--checkpoint-tail-bytes={tail_bytes}"), "--max-request-bytes=150000".to_owned()];
+    let deployment = Deployment::separate(1).nodes(options).flags(flags).start().await.unwrap();
     let mut client = deployment.client(0);
     for number in 0.. {
         let mut value = vec![0u8; 100_000];
@@ -33,7 +33,7 @@ async fn fill_and_delete(tail_bytes: u64, given_up: u64) {
         }
     }
     wait_until("the first checkpoint is given up", async || {
-        metric_value(&deployment.adapters[0], "adapter_checkpoints_given_up_total").await >= given_up
+        metric_value(&deployment[0], "adapter_checkpoints_given_up_total").await >= given_up
     })
     .await;
     let delete = DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: false };
@@ -47,13 +47,13 @@ async fn fill_and_delete(tail_bytes: u64, given_up: u64) {
     wait_until("the compaction succeeds", async || client.kv.compact(compaction).await.is_ok()).await;
 
     let name = "kubernetes".parse().unwrap();
-    let journal = deployment.cluster.as_ref().unwrap().client().unwrap().journal(&name).await.unwrap();
+    let journal = deployment.cluster().client().unwrap().journal(&name).await.unwrap();
     wait_until("the journal is trimmed, and takes writes", async || {
         let is_written = client.put("after", vec![7; 100_000]).await.is_ok();
         is_written && journal_client::ReadJournal::describe(&journal).await.unwrap().start.0 > 1
     })
     .await;
-    deployment.stop().await;
+    deployment.stop().await.unwrap();
 }
 
 #[tokio::test]
@@ -74,8 +74,8 @@ const REVISIONS: Revision = 32_000;
 async fn a_disk_that_node_leases_fill_is_trimmed_under_their_load() {
     let options = Options { nodes: Some(1), flags: NODE_FLAGS.map(str::to_owned).to_vec(), ..Options::default() };
     // Only the full disk makes a checkpoint due.
-    let flags = vec!["--checkpoint-tail-bytes=1073741824".to_owned(), "--max-request-bytes=150000".to_owned()];
-    let deployment = Deployment::on(options, 1, |_| flags.clone()).await;
+    let flags = ["--checkpoint-tail-bytes=1073741824".to_owned(), "--max-request-bytes=150000".to_owned()];
+    let deployment = Deployment::separate(1).nodes(options).flags(flags).start().await.unwrap();
     let mut client = deployment.client(0);
     let table = "leases default essential /registry/leases/kube-node-lease/";
     client.put(TABLE_KEY, table).await.unwrap();
@@ -102,7 +102,7 @@ async fn a_disk_that_node_leases_fill_is_trimmed_under_their_load() {
             client.kv.compact(CompactionRequest { revision, physical: false }).await.is_ok()
         })
         .await;
-        let journal = deployment.cluster.as_ref().unwrap().journal("kubernetes").await.unwrap();
+        let journal = deployment.cluster().journal("kubernetes").await.unwrap();
         let start = async || journal_client::ReadJournal::describe(&journal).await.unwrap().start.0;
         wait_until("the journal is trimmed", async || start().await > 1).await;
         let before = renewed.load(Ordering::Relaxed);
@@ -112,7 +112,7 @@ async fn a_disk_that_node_leases_fill_is_trimmed_under_their_load() {
         _ = futures::future::join_all((0..8).map(|node| renew(node, deployment.client(0)))) => {}
         () = check => {}
     }
-    deployment.stop().await;
+    deployment.stop().await.unwrap();
 }
 
 /// An index that has forgotten every fourth revision.

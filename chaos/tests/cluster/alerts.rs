@@ -9,13 +9,11 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use journal_client::{Entry, Journal, RemoteJournal};
-use local_cluster::{Adapter, AdapterOptions, Cluster, Options, Process, SlowDiskLibrary, get};
-use proto::etcd::kv_client::KvClient;
+use local_cluster::{Adapter, Deployment, Options, Process, SlowDiskLibrary, get};
 use proto::etcd::{CompactionRequest, DeleteRangeRequest, PutRequest};
 use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
-use tonic::transport::{Channel, Endpoint};
 
 use crate::disk_full::{OnSmallDisks, on_small_disks};
 use crate::file_flipped::{find, flip};
@@ -52,14 +50,16 @@ async fn faults_fire_exactly_their_alerts_and_dashboards_have_data() {
     let Some(slow) = SlowDiskLibrary::preload(&mut options).unwrap() else {
         return skipped("no C compiler to build the slow disk");
     };
-    let Some(OnSmallDisks { cluster, disks, .. }) = &on_small_disks(options, "256KiB").await else { return };
-    let dir = tempfile::tempdir().unwrap();
+    let Some(OnSmallDisks { deployment, disks, .. }) = &mut on_small_disks(options, "256KiB").await else { return };
+    let adapters = [(); 2].map(|()| deployment.add().unwrap());
+    let flags = [format!("--quota-backend-bytes={QUOTA}"), "--max-request-bytes=100000".into()];
+    adapters.iter().for_each(|adapter| adapter.set_flags(&flags));
+    let cluster = deployment.cluster();
     cluster.create_adapters_journal().await.unwrap();
-    let adapters = [0, 1].map(|number| adapter(cluster, dir.path(), number));
     adapters[0].start().unwrap();
     let journal = Arc::new(cluster.journal("test").await.unwrap());
     let _load = load(&journal, &adapters);
-    let mut prometheus = Prometheus::start(&programs, dir.path(), cluster, &adapters);
+    let mut prometheus = Prometheus::start(&programs, deployment);
     prometheus.expect_firing("one of two adapters is down", &["EtcdAdapterDown", "EtcdAdapterNoStandby"]).await;
     adapters[1].start().unwrap();
     prometheus.expect_firing("nothing is wrong", &[]).await;
@@ -75,7 +75,7 @@ async fn faults_fire_exactly_their_alerts_and_dashboards_have_data() {
 
     // Add three faults one after the other: a nearly used quota, a slow disk, and a nearly full disk. Then end them
     // together, so that the test waits only once for their alerts to resolve, which takes ten seconds.
-    let mut client = client(&adapters[1]);
+    let mut client = adapters[1].client().kv;
     for number in 0..QUOTA * 85 / 100 / 40_000 {
         client.put(put(&format!("large/{number}"), vec![7; 40_000])).await.unwrap();
     }
@@ -91,7 +91,7 @@ async fn faults_fire_exactly_their_alerts_and_dashboards_have_data() {
     let revision = client.delete_range(delete).await.unwrap().into_inner().header.unwrap().revision;
     client.compact(CompactionRequest { revision, physical: false }).await.unwrap();
 
-    kill_child(&adapters[0]);
+    adapters[0].kill_child("child").unwrap();
     eventually("the alert about leader changes fires", ALERT_MAX, async || {
         let _ = admin.transfer_leader(journal.id(), None).await;
         prometheus.firing().await.contains("JournalLeaderChanges")
@@ -126,7 +126,7 @@ async fn faults_fire_exactly_their_alerts_and_dashboards_have_data() {
         "JournalNoLeader",
     ];
     prometheus.expect_firing("a majority is down, and the last node has a damaged entry", &without_majority).await;
-    let log = std::fs::read_to_string(adapters[0].log()).unwrap();
+    let log = adapters[0].log_text();
     assert!(log.contains("the journal does not answer"), "{log}");
     cluster.nodes()[..2].iter().for_each(|node| node.start().unwrap());
     prometheus.expect_firing("all nodes are back", &[]).await;
@@ -205,29 +205,6 @@ fn deployed(name: &str) -> [String; 2] {
     DEPLOY.map(|folder| std::fs::read_to_string(Path::new(folder).join(name)).unwrap())
 }
 
-fn adapter(cluster: &Cluster, dir: &Path, number: usize) -> Adapter {
-    let name = format!("a{}", number + 1);
-    Adapter::prepare(AdapterOptions {
-        home: dir.join(&name),
-        name,
-        store: None,
-        client_port: cluster.adapter_port(number, 0),
-        journal: cluster.endpoints(),
-        program: None,
-        flags: vec![format!("--quota-backend-bytes={QUOTA}"), "--max-request-bytes=100000".into()],
-    })
-    .unwrap()
-}
-
-fn kill_child(adapter: &Adapter) {
-    let child = adapter.child().expect("the adapter process is running");
-    assert!(Command::new("kill").args(["-9", &child.to_string()]).status().unwrap().success());
-}
-
-fn client(adapter: &Adapter) -> KvClient<Channel> {
-    KvClient::new(Endpoint::from_shared(format!("http://{}", adapter.endpoint())).unwrap().connect_lazy())
-}
-
 fn put(key: &str, value: Vec<u8>) -> PutRequest {
     PutRequest { key: Bytes::from(key.to_owned()), value: value.into(), ..Default::default() }
 }
@@ -243,7 +220,7 @@ fn load(journal: &Arc<RemoteJournal>, adapters: &[Adapter]) -> JoinSet<()> {
         }
     });
     for adapter in adapters {
-        let mut client = client(adapter);
+        let mut client = adapter.client().kv;
         load.spawn(async move {
             loop {
                 let _ = client.put(put("registry/pods/one", vec![1; 10])).await;
@@ -264,7 +241,8 @@ struct Prometheus {
 }
 
 impl Prometheus {
-    fn start(programs: &Path, dir: &Path, cluster: &Cluster, adapters: &[Adapter]) -> Prometheus {
+    fn start(programs: &Path, deployment: &Deployment) -> Prometheus {
+        let (dir, cluster) = (deployment.dir(), deployment.cluster());
         // Shorten each rule's `for` to one second. The expressions and their windows stay as shipped.
         for (number, rules) in deployed("alerts.yaml").iter().enumerate() {
             let rules =
@@ -272,7 +250,7 @@ impl Prometheus {
             std::fs::write(dir.join(format!("alerts-{number}.yaml")), rules.collect::<Vec<_>>().join("\n")).unwrap();
         }
         let nodes: Vec<_> = cluster.nodes().iter().map(|node| node.metrics_endpoint().to_string()).collect();
-        let adapters: Vec<_> = adapters.iter().map(|adapter| adapter.metrics_endpoint().to_string()).collect();
+        let adapters: Vec<_> = deployment.iter().map(|adapter| adapter.metrics_endpoint().to_string()).collect();
         let config = format!(
             "global: {{scrape_interval: 1s, evaluation_interval: 1s}}\n\
              rule_files: [alerts-*.yaml]\n\
@@ -281,8 +259,7 @@ impl Prometheus {
              - {{job_name: etcd-adapter, static_configs: [{{targets: {adapters:?}}}]}}\n"
         );
         std::fs::write(dir.join("prometheus.yml"), config).unwrap();
-        // Borrow a free port from an adapter that this test does not start.
-        let address = SocketAddr::from(([127, 0, 0, 1], cluster.adapter_port(adapters.len(), 0)));
+        let address = deployment.spare_address();
         let mut command = Command::new(programs.join("prometheus"));
         command
             .arg(format!("--config.file={}", dir.join("prometheus.yml").display()))

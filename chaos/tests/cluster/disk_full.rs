@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use journal_client::{AppendError, ContentHash, Entry, Journal, ReadJournal, Reason, Registered};
-use local_cluster::{Cluster, Options};
+use local_cluster::{Deployment, Options};
 use proto::Position;
 use tokio::time::{sleep, timeout};
 
@@ -19,7 +19,8 @@ const FLAGS: [&str; 2] = ["--segment-size=1MiB", "--space-low=32MiB"];
 
 #[tokio::test]
 async fn one_full_disk_does_not_stop_appends() {
-    let Some(OnSmallDisks { cluster, disks, .. }) = &cluster_on_small_disks().await else { return };
+    let Some(OnSmallDisks { deployment, disks, .. }) = &cluster_on_small_disks().await else { return };
+    let cluster = deployment.cluster();
     let journal = cluster.journal("small").await.unwrap();
     let log = std::fs::read_to_string(cluster.node(0).log()).unwrap();
     assert_eq!(log.matches("is on tmpfs: it is memory").count(), 1, "the log does not warn about the file system");
@@ -57,7 +58,8 @@ async fn one_full_disk_does_not_stop_appends() {
 
 #[tokio::test]
 async fn a_full_leader_steps_down_and_a_full_majority_recovers() {
-    let Some(OnSmallDisks { cluster, disks, .. }) = &cluster_on_small_disks().await else { return };
+    let Some(OnSmallDisks { deployment, disks, .. }) = &cluster_on_small_disks().await else { return };
+    let cluster = deployment.cluster();
     let journal = cluster.journal("small").await.unwrap();
     let first = append(&journal, "before").await.unwrap();
 
@@ -95,7 +97,8 @@ async fn a_full_leader_steps_down_and_a_full_majority_recovers() {
 /// the disks are full.
 #[tokio::test]
 async fn a_checkpoint_frees_disks_that_a_journal_filled() {
-    let Some(OnSmallDisks { cluster, .. }) = &cluster_on_small_disks().await else { return };
+    let Some(OnSmallDisks { deployment, .. }) = &cluster_on_small_disks().await else { return };
+    let cluster = deployment.cluster();
     let journal = cluster.journal("small").await.unwrap();
     let fill = async || loop {
         match journal.append(Entry::new(vec![7; 60 << 10])).await {
@@ -127,7 +130,7 @@ async fn a_checkpoint_frees_disks_that_a_journal_filled() {
 
 /// Fields are in the order in which they must be dropped: processes, mounts, directory.
 pub struct OnSmallDisks {
-    pub cluster: Cluster,
+    pub deployment: Deployment,
     pub disks: Vec<SmallDisk>,
     _dir: tempfile::TempDir,
 }
@@ -152,9 +155,9 @@ pub async fn on_small_disks(mut options: Options, entry_max: &str) -> Option<OnS
     options.dir = Some(dir.path().to_owned());
     options.flags.extend(FLAGS.map(str::to_owned));
     options.flags.push(format!("--entry-max={entry_max}"));
-    let cluster = Cluster::start(options).await.unwrap();
+    let deployment = Deployment::separate(0).nodes(options).start().await.unwrap();
     sleep(Duration::from_millis(500)).await;
-    Some(OnSmallDisks { cluster, disks, _dir: dir })
+    Some(OnSmallDisks { deployment, disks, _dir: dir })
 }
 
 /// A file system in memory. It is unmounted when this value is dropped.

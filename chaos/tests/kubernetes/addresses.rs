@@ -1,11 +1,9 @@
 //! Access to an adapter through a Unix socket and through TLS.
 
-use std::path::{Path, PathBuf};
-
 use local_cluster::kubernetes::{Intervals, Storage};
-use local_cluster::{CertificateFiles, certificate_files, issue};
+use local_cluster::{certificate_files, issue};
 
-use crate::support::Stack;
+use crate::support::{Stack, adapters, plane};
 
 /// The names in the certificates.
 const ADAPTER: &str = "adapter";
@@ -14,26 +12,22 @@ const CALLER: &str = "operator";
 #[tokio::test]
 #[ignore = "make test-kubernetes"]
 async fn api_servers_use_unix_sockets_and_tls() {
-    let stack = Stack::start_with(1, |home, free_port| {
-        let tls = home.join("tls");
-        issue(&tls, &[ADAPTER]).unwrap();
-        let serving = certificate_files(&tls, ADAPTER);
-        vec![
-            format!("--listen-client-http-urls=unix://{},https://127.0.0.1:{free_port}", socket(home).display()),
-            format!("--cert-file={}", serving.cert.display()),
-            format!("--key-file={}", serving.key.display()),
-            format!("--trusted-ca-file={}", serving.ca.display()),
-            "--client-cert-auth".into(),
-        ]
-    })
-    .await;
-    let home = stack.home(0);
-    let by_socket = Storage { endpoints: vec![format!("unix://{}", socket(&home).display())], certificate_files: None };
-    let caller: CertificateFiles = certificate_files(&home.join("tls"), CALLER);
-    let by_tls = Storage {
-        endpoints: vec![format!("https://127.0.0.1:{}", stack.free_port(0))],
-        certificate_files: Some(caller),
-    };
+    let stack = Stack { plane: plane(), deployment: adapters(1).prepare().await.unwrap() };
+    let (deployment, tls) = (&stack.deployment, stack.deployment.dir().join("tls"));
+    issue(&tls, &[ADAPTER]).unwrap();
+    let serving = certificate_files(&tls, ADAPTER);
+    let socket = format!("unix://{}", deployment.path("etcd.sock"));
+    let https = format!("https://{}", deployment.spare_address());
+    deployment[0].set_flags([
+        format!("--listen-client-http-urls={socket},{https}"),
+        format!("--cert-file={}", serving.cert.display()),
+        format!("--key-file={}", serving.key.display()),
+        format!("--trusted-ca-file={}", serving.ca.display()),
+        "--client-cert-auth".into(),
+    ]);
+    deployment.start().await.unwrap();
+    let by_socket = Storage { endpoints: vec![socket], certificate_files: None };
+    let by_tls = Storage { endpoints: vec![https], certificate_files: Some(certificate_files(&tls, CALLER)) };
 
     let first = stack.plane.api_server(0, &by_socket, &Intervals::default()).unwrap();
     println!("by a unix socket: ready after {:.2} s", stack.plane.ready(&first).await.unwrap().as_secs_f64());
@@ -43,8 +37,4 @@ async fn api_servers_use_unix_sockets_and_tls() {
     stack.drive(&[&first, &second], "load", &["--for=10s"]).await;
     stack.drive(&[&first, &second], "caches", &[]).await;
     stack.stop(vec![first, second]).await;
-}
-
-fn socket(home: &Path) -> PathBuf {
-    home.join("etcd.sock")
 }

@@ -4,17 +4,16 @@
 use std::time::Duration;
 
 use etcd_replica::partitions::TABLE_KEY;
-use local_cluster::Adapter;
 use local_cluster::kubernetes::{Component, ControlPlane, Intervals, Programs, TOKEN};
+use local_cluster::{Adapter, Channel, repository};
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::maintenance_client::MaintenanceClient;
 use proto::etcd::{AlarmRequest, PutRequest, RangeRequest};
 use reqwest::{Certificate, Method, Response};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
-use tonic::transport::{Channel, Endpoint};
 
-use crate::support::{Stack, TIMEOUT, repository};
+use crate::support::{Stack, TIMEOUT};
 
 pub const PODS: &str = "/api/v1/namespaces/default/pods";
 pub const NODE_LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
@@ -145,7 +144,7 @@ pub struct Store(Channel);
 
 impl Store {
     pub fn of(adapter: &Adapter) -> Store {
-        Store(Endpoint::from_shared(format!("http://{}", adapter.endpoint())).unwrap().connect_lazy())
+        Store(adapter.channel())
     }
 
     pub async fn put(&self, key: &str, value: Vec<u8>) -> Result<i64, tonic::Status> {

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use local_cluster::etcd::{self, Etcd};
+use local_cluster::Deployment;
 use local_cluster::kubernetes::{Intervals, Storage};
+use local_cluster::members::{Member, Program, stock};
 
-use crate::support::{Stack, plane, repository};
+use crate::support::{Stack, plane};
 
 /// Long intervals for the API server's periodic work, so that this work does not compete with the measurement for CPU.
 fn quiet() -> Intervals {
@@ -30,18 +31,13 @@ async fn a_consistent_list_after_a_write_is_fast() {
 #[tokio::test]
 #[ignore = "make test-kubernetes"]
 async fn the_same_list_on_etcd_for_comparison() {
-    let program = etcd::program(repository()).unwrap().expect("etcd can be built if Kubernetes can");
-    let dir = tempfile::tempdir().unwrap();
-    let etcd = Etcd::start(&program, dir.path()).await.unwrap();
+    let stock = stock("3.7").expect("etcd can be built if Kubernetes can");
+    let etcd = Deployment::members(3).stock(stock).start_as(Program::Stock).await.unwrap();
     let plane = plane();
-    let storage = Storage {
-        endpoints: etcd.endpoints().split(',').map(|at| format!("http://{at}")).collect(),
-        certificate_files: None,
-    };
+    let storage = Storage { endpoints: etcd.iter().map(Member::client_url).collect(), certificate_files: None };
     let server = plane.api_server(0, &storage, &quiet()).unwrap();
     let ready = plane.ready(&server).await.unwrap();
     println!("three members of etcd: ready after {:.2} s", ready.as_secs_f64());
     print!("{}", plane.drive(&[&server], "lists", &["--count=100"]).await.unwrap());
     server.stop(Duration::from_secs(20)).await;
-    etcd.stop().await;
 }

@@ -1,23 +1,20 @@
 //! An API server's storage is replaced while the API server and its clients keep running. The tests migrate from etcd
 //! to adapters and back, and restore an earlier state.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use journal_client::ReadJournal;
-use local_cluster::etcd::{self, Etcd};
 use local_cluster::kubernetes::{Component, Intervals, Storage};
-use local_cluster::{Process, sibling_program};
+use local_cluster::members::{Program, stock};
+use local_cluster::{Deployment, peer};
 use serde_json::Value;
 use tokio::time::sleep;
 
-use crate::support::{Stack, TIMEOUT, repository};
+use crate::support::{Stack, TIMEOUT};
 
-/// Builds one of etcd's programs if necessary, and returns its path.
-fn built(program: fn(&Path) -> anyhow::Result<Option<PathBuf>>) -> PathBuf {
-    program(repository()).unwrap().expect("etcd can be built if Kubernetes can")
-}
+const BUILT: &str = "etcd can be built if Kubernetes can";
 
 /// Runs a program that must succeed, and returns its output.
 fn run(program: &Path, args: &[&str]) -> Vec<u8> {
@@ -32,43 +29,41 @@ fn run(program: &Path, args: &[&str]) -> Vec<u8> {
 #[tokio::test]
 #[ignore = "make test-kubernetes"]
 async fn an_api_server_moves_from_etcd_to_adapters_and_back() {
-    let [program, etcdctl, etcdutl] = [etcd::program, etcd::etcdctl, etcd::etcdutl].map(built);
-    let dir = tempfile::tempdir().unwrap();
-    let [old, saved, new] = ["old", "saved.db", "new"].map(|name| dir.path().join(name).display().to_string());
-    let etcd = Etcd::alone(&program, old.as_ref()).await.unwrap();
-    let address = etcd.endpoints();
+    let (stock, etcdctl) = (stock("3.7").expect(BUILT), peer("etcdctl").expect(BUILT));
+    let members = Deployment::members(1).stock(stock.clone()).start_as(Program::Stock).await.unwrap();
+    let (etcd, saved, data) = (&members[0], members.path("saved.db"), members[0].data_dir().display().to_string());
     let mut stack = Stack::start(0).await;
-    let server = stack.plane.api_server(0, &Storage::at(&address), &Intervals::default()).unwrap();
+    let server = stack.plane.api_server(0, &Storage::at(etcd.endpoint()), &Intervals::default()).unwrap();
     stack.plane.ready(&server).await.unwrap();
     let load = stack.plane.driver(&[&server], "load", &["--for=40s", "--within=4m"]).unwrap();
     load.wait_for("loading", TIMEOUT).await.unwrap();
     sleep(Duration::from_secs(5)).await;
 
-    let ports = etcd.kill();
-    let journal = format!("--journal-endpoints={}", stack.cluster.endpoints().join(","));
-    run(&sibling_program("etcd-adapter").unwrap(), &["import", &format!("{old}/m0/data"), &journal]);
-    stack.add("a1", ports.of(0, 0), &[]).await;
-    stack.add("a2", stack.cluster.adapter_port(1, 0), &[]).await;
+    etcd.kill9();
+    local_cluster::run(&mut stack.deployment.tool("etcd-adapter", &["import", &data])).unwrap();
+    let [first, second] = [(); 2].map(|()| stack.deployment.add().unwrap());
+    ["listen-client-urls", "advertise-client-urls"].iter().for_each(|flag| first.set_flag(flag, &etcd.client_url()));
+    first.restart().await.unwrap();
+    second.restart().await.unwrap();
     stack.drive(&[&server], "caches", &[]).await;
 
     // Kill the adapter that the API server uses, so that the writes stop. Then save a snapshot from the other adapter.
     // Before that, `etcdctl get` does a linearizable read there, which waits until that adapter has applied all writes,
     // so that the snapshot contains them.
-    drop(stack.adapters.remove(0));
-    let other = stack.adapters[0].endpoint().to_string();
+    first.kill9();
+    let other = second.endpoint().to_string();
     run(&etcdctl, &["--endpoints", &other, "get", "any"]);
     run(&etcdctl, &["--endpoints", &other, "snapshot", "save", &saved]);
-    let url = format!("http://127.0.0.1:{}", ports.of(0, 1));
-    let member = ["--name", "m0", "--initial-cluster", &format!("m0={url}"), "--initial-advertise-peer-urls", &url];
-    let restore = ["snapshot", "restore", &saved, "--data-dir", &format!("{new}/m0/data")];
-    run(&etcdutl, &[&restore[..], &member].concat());
-    let etcd = Etcd::alone_at(ports, &program, new.as_ref()).await.unwrap();
+    etcd.wipe().unwrap();
+    let (cluster, url) = (members.initial_cluster(), etcd.peer_url());
+    let member = ["--name", etcd.name(), "--initial-cluster", &cluster, "--initial-advertise-peer-urls", &url];
+    run(&stock.etcdutl, &[&["snapshot", "restore", &saved, "--data-dir", &data][..], &member].concat());
+    etcd.restart().await.unwrap();
     match load.finish().await {
         Ok(output) => print!("{output}"),
         Err(error) => stack.panic_with_logs(&[&server], error),
     }
     stack.stop(vec![server]).await;
-    etcd.stop().await;
 }
 
 /// After a restore, the caches of API servers and their clients hold resource versions that the restored state lacks.
@@ -76,9 +71,9 @@ async fn an_api_server_moves_from_etcd_to_adapters_and_back() {
 #[tokio::test]
 #[ignore = "make test-kubernetes"]
 async fn api_servers_and_their_clients_list_anew_after_a_restore() {
-    let etcdctl = built(etcd::etcdctl);
-    let mut stack = Stack::start(1).await;
-    let address = stack.adapters[0].endpoint();
+    let etcdctl = peer("etcdctl").expect(BUILT);
+    let stack = Stack::start(1).await;
+    let address = stack.deployment[0].endpoint();
     let objects = |namespace: &str| -> Value {
         let prefix = format!("/registry/configmaps/{namespace}/");
         let found = run(&etcdctl, &["--endpoints", &address.to_string(), "get", "--prefix", &prefix, "-w", "json"]);
@@ -90,15 +85,16 @@ async fn api_servers_and_their_clients_list_anew_after_a_restore() {
     let client = stack.plane.driver(&[&server], "follow", &["--last=later/zzz-end", "--within=4m"]).unwrap();
     client.wait_for("following", TIMEOUT).await.unwrap();
     let kept = objects("kept");
-    let moment = stack.cluster.journal("kubernetes").await.unwrap().check_tail().await.unwrap().tail.to_string();
+    let moment =
+        stack.deployment.cluster().journal("kubernetes").await.unwrap().check_tail().await.unwrap().tail.to_string();
 
     stack.drive(&[&server], "load", &["--for=4s", "--namespace=lost"]).await;
     run(&etcdctl, &["--endpoints", &address.to_string(), "del", "--prefix", "/registry/configmaps/kept/"]);
-    let journal = format!("--journal-endpoints={}", stack.cluster.endpoints().join(","));
-    let restore = ["restore", "--from=journal:kubernetes", "--at", &moment, "--journal=restored", &journal];
-    run(&sibling_program("etcd-adapter").unwrap(), &restore);
-    drop(stack.adapters.remove(0));
-    stack.add("restored", address.port(), &["--journal=restored"]).await;
+    let restore = ["restore", "--from=journal:kubernetes", "--at", &moment, "--journal=restored"];
+    local_cluster::run(&mut stack.deployment.tool("etcd-adapter", &restore)).unwrap();
+    stack.deployment[0].wipe().unwrap();
+    stack.deployment[0].set_flags(["--name=restored", "--journal=restored"]);
+    stack.deployment[0].restart().await.unwrap();
     assert_eq!((objects("kept"), objects("lost")), (kept, Value::Null));
 
     stack.plane.ready(&server).await.unwrap();
@@ -124,15 +120,16 @@ async fn kubectl_shows_an_earlier_moment_beside_the_present() {
     let present = stack.plane.api_server(0, &stack.storage(0), &Intervals::default()).unwrap();
     stack.plane.ready(&present).await.unwrap();
     stack.plane.kubectl(&present, &["create", "namespace", "kept"]).unwrap();
-    let moment = stack.cluster.journal("kubernetes").await.unwrap().check_tail().await.unwrap().tail.to_string();
+    let moment =
+        stack.deployment.cluster().journal("kubernetes").await.unwrap().check_tail().await.unwrap().tail.to_string();
     stack.plane.kubectl(&present, &["create", "namespace", "later"]).unwrap();
 
-    let address = format!("127.0.0.1:{}", stack.cluster.adapter_port(1, 0));
-    let (url, endpoints) = (format!("http://{address}"), stack.cluster.endpoints().join(","));
-    let mut command = Command::new(sibling_program("etcd-adapter").unwrap());
-    command.args(["archive", "serve", "--from=journal:kubernetes", "--at", &moment, "--journal-endpoints", &endpoints]);
+    let address = stack.deployment.spare_address();
+    let url = format!("http://{address}");
+    let mut command =
+        stack.deployment.tool("etcd-adapter", &["archive", "serve", "--from=journal:kubernetes", "--at", &moment]);
     command.args(["--", "--listen-client-urls", &url, "--advertise-client-urls", &url]);
-    let _serving = Process::spawn(command, &stack.home(0).join("serve.log")).unwrap();
+    let _serving = stack.deployment.spawn(command).unwrap();
     let past = stack.plane.api_server(1, &Storage::at(address), &Intervals::default()).unwrap();
     stack.plane.ready(&past).await.unwrap();
     assert_eq!((namespaces(&past), namespaces(&present)), ([true, false], [true, true]));

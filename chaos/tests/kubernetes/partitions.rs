@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use crate::api::{Api, NODE_LEASES, PODS, Store, is_full, pod, prebuilt_plane, until, version_of};
-use crate::support::{Stack, TIMEOUT};
+use crate::support::{Stack, TIMEOUT, adapters};
 
 const EVENT_BYTES: usize = 16 << 10;
 
@@ -49,9 +49,9 @@ async fn is_ready(api: &Api, node: &str) -> bool {
 #[tokio::test]
 #[ignore = "make test-kubernetes"]
 async fn a_flood_of_events_costs_only_events() {
-    let stack = Stack::start_under(prebuilt_plane(), 1, |_, _| vec!["--quota-backend-bytes=8388608".into()]).await;
+    let stack = Stack::start_under(prebuilt_plane(), adapters(1).flags(["--quota-backend-bytes=8388608"])).await;
     let (server, api) = Api::start(&stack, 0, &[]).await;
-    let store = Store::of(&stack.adapters[0]);
+    let store = Store::of(&stack.deployment[0]);
     let scheduler = stack.plane.scheduler(&server).unwrap();
     let flags =
         ["--controllers=node-lifecycle-controller", "--node-monitor-period=1s", "--node-monitor-grace-period=20s"];
@@ -101,11 +101,11 @@ async fn a_flood_of_events_costs_only_events() {
 #[tokio::test]
 #[ignore = "make test-kubernetes"]
 async fn pods_at_their_quota_can_still_be_deleted() {
-    let stack = Stack::start_under(prebuilt_plane(), 1, |_, _| Vec::new()).await;
+    let stack = Stack::start_under(prebuilt_plane(), adapters(1)).await;
     let (server, api) = Api::start(&stack, 0, &[]).await;
-    let store = Store::of(&stack.adapters[0]);
+    let store = Store::of(&stack.deployment[0]);
     store.set_table("workloads 512KiB /registry/pods/").await;
-    until_in_force(&stack.adapters[0], "workloads").await;
+    until_in_force(&stack.deployment[0], "workloads").await;
     for (name, finalizers) in [("forced", json!([])), ("graceful", json!([])), ("held", json!(["example.com/hold"]))] {
         let mut pod = pod(name);
         (pod["spec"]["nodeName"], pod["metadata"]["finalizers"]) = (json!("node"), finalizers);
@@ -158,10 +158,10 @@ async fn a_hundred_moves_end_no_watch_and_lose_no_change() {
     const WIDGETS: &str = "/apis/example.com/v1/namespaces/default/widgets";
     const COLLECTIONS: [&str; 2] = [WIDGETS, "/api/v1/namespaces/noisy/events"];
     const PREFIXES: [&str; 2] = ["/registry/example.com/widgets/", "/registry/events/noisy/"];
-    let stack = Stack::start_under(prebuilt_plane(), 2, |_, _| Vec::new()).await;
+    let stack = Stack::start_under(prebuilt_plane(), adapters(2)).await;
     let (first, one) = Api::start(&stack, 0, &[]).await;
     let (second, other) = Api::start(&stack, 1, &[]).await;
-    let (apis, store) = ([&one, &other], Store::of(&stack.adapters[1]));
+    let (apis, store) = ([&one, &other], Store::of(&stack.deployment[1]));
     let schema = json!({ "openAPIV3Schema": { "type": "object", "x-kubernetes-preserve-unknown-fields": true } });
     let definition = json!({
         "metadata": { "name": "widgets.example.com" },
@@ -213,11 +213,11 @@ async fn a_hundred_moves_end_no_watch_and_lose_no_change() {
             let (here, there) = (PREFIXES[number % 2], PREFIXES[(number + 1) % 2]);
             store.set_table(&format!("move-{number} default {here}\nrest default essential {there}")).await;
             if number == 50 {
-                let child = stack.adapters[0].child().expect("the adapter process is running").to_string();
+                let child = stack.deployment[0].child("child").expect("the adapter process is running").to_string();
                 assert!(std::process::Command::new("kill").args(["-9", &child]).status().unwrap().success());
             }
             // Some moves do not wait for the killed adapter, so that they happen during the failover.
-            for adapter in &stack.adapters[usize::from((50..70).contains(&number))..] {
+            for adapter in &stack.deployment[usize::from((50..70).contains(&number))..] {
                 until_in_force(adapter, &format!("move-{number}")).await;
             }
         }
@@ -254,9 +254,9 @@ async fn a_hundred_moves_end_no_watch_and_lose_no_change() {
 async fn an_api_server_restarts_while_all_partitions_are_full() {
     const ENDPOINTS: &str = "/api/v1/namespaces/default/endpoints/kubernetes";
     const QUOTA_MIB: usize = 4;
-    let stack = Stack::start_under(prebuilt_plane(), 1, |_, _| Vec::new()).await;
+    let stack = Stack::start_under(prebuilt_plane(), adapters(1)).await;
     let (server, api) = Api::start(&stack, 0, &[]).await;
-    let store = Store::of(&stack.adapters[0]);
+    let store = Store::of(&stack.deployment[0]);
     let has_endpoint = async |api: &Api| {
         api.get(ENDPOINTS).await.is_ok_and(|it| it["subsets"][0]["addresses"][0]["ip"] == "192.0.2.1")
     };

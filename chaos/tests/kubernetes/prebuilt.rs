@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use local_cluster::kubernetes::{ControlPlane, Intervals, Programs};
+use local_cluster::repository;
 use tokio::time::{Instant, sleep};
 
-use crate::support::{Stack, TIMEOUT, repository};
+use crate::support::{Stack, TIMEOUT, adapters};
 
 /// The second API server starts with empty caches, on an adapter that has lost its store. So it can show only what the
 /// journal holds.
@@ -14,7 +15,7 @@ async fn objects_outlive_the_leader_the_store_and_the_api_server() {
     let Some(programs) = Programs::prebuilt(repository()).unwrap() else {
         return local_cluster::skipped("there is no kube-apiserver");
     };
-    let stack = Stack::start_under(ControlPlane::prepare(programs).unwrap(), 1, |_, _| Vec::new()).await;
+    let stack = Stack::start_under(ControlPlane::prepare(programs).unwrap(), adapters(1)).await;
     let start = async |number| {
         let server = stack.plane.api_server(number, &stack.storage(0), &Intervals::default()).unwrap();
         let deadline = Instant::now() + 2 * TIMEOUT;
@@ -38,8 +39,8 @@ async fn objects_outlive_the_leader_the_store_and_the_api_server() {
     }
     let version = kubectl(&first, "get configmap a -n shop -o jsonpath={.metadata.resourceVersion}").unwrap();
 
-    let journal = stack.cluster.journal("kubernetes").await.unwrap();
-    stack.cluster.node(stack.cluster.leader_of(journal.id()).await.unwrap()).kill9();
+    let journal = stack.deployment.cluster().journal("kubernetes").await.unwrap();
+    stack.deployment.cluster().node(stack.deployment.cluster().leader_of(journal.id()).await.unwrap()).kill9();
     let patch = format!(
         r#"patch configmap a -n shop -p {{"metadata":{{"resourceVersion":"{version}"}},"data":{{"color":"blue"}}}}"#
     );
@@ -56,11 +57,11 @@ async fn objects_outlive_the_leader_the_store_and_the_api_server() {
     assert_eq!(listed.split_whitespace().skip(2).step_by(3).collect::<Vec<_>>(), ["blue", "red", "red"]);
     drop(first);
 
-    let adapter = &stack.adapters[0];
-    assert!(!adapter.stop(TIMEOUT).await);
-    std::fs::remove_dir_all(adapter.dir()).unwrap();
+    let adapter = &stack.deployment[0];
+    adapter.stop().await.unwrap();
+    std::fs::remove_dir_all(adapter.data_dir()).unwrap();
     adapter.start().unwrap();
-    adapter.wait_ready(TIMEOUT).await.unwrap();
+    adapter.wait_ready().await.unwrap();
     let second = start(1).await;
     assert_eq!(kubectl(&second, list).unwrap(), listed);
     stack.stop(vec![second]).await;

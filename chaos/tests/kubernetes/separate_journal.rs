@@ -2,11 +2,11 @@
 //! programs, and needs no build of Kubernetes.
 
 use journal_client::TrimPolicy;
-use local_cluster::{Cluster, Options};
+use local_cluster::Options;
 use serde_json::json;
 
 use crate::api::{Api, NODE_LEASES, PODS, Store, is_full, pod, prebuilt_plane, until};
-use crate::support::{Stack, TIMEOUT, adapter};
+use crate::support::{Stack, adapters};
 
 const EVENTS: &str = "/registry/events/";
 const HEALTH_PAGES: [&str; 2] =
@@ -15,15 +15,14 @@ const HEALTH_PAGES: [&str; 2] =
 #[tokio::test]
 #[ignore = "make test-kubernetes"]
 async fn events_on_their_own_journal_fill_and_crash_alone() {
-    let stack = Stack::start_under(prebuilt_plane(), 1, |_, _| Vec::new()).await;
-    let cluster = Cluster::start(Options { nodes: Some(1), ..Options::default() }).await.unwrap();
+    let stack = Stack::start_under(prebuilt_plane(), adapters(1)).await;
+    let one_node = Options { nodes: Some(1), ..Options::default() };
+    let mut other = adapters(0).nodes(one_node).flags(["--journal=events"]).start().await.unwrap();
+    let (second, cluster) = (other.add().unwrap(), other.cluster());
     let (admin, name) = (cluster.client().unwrap().admin(), "events".parse().unwrap());
     until("the journal is created", async || admin.create(&name, TrimPolicy::Checkpointed, 0).await.is_ok()).await;
-    let dir = tempfile::tempdir().unwrap();
-    let flags = vec!["--journal=events".into()];
-    let second = adapter(&dir, &cluster, "events", cluster.adapter_port(0, 0), flags);
-    second.wait_ready(TIMEOUT).await.unwrap();
-    let (main, events) = (Store::of(&stack.adapters[0]), Store::of(&second));
+    second.restart().await.unwrap();
+    let (main, events) = (Store::of(&stack.deployment[0]), Store::of(&second));
     events.set_table("events 2MiB /registry/events/").await;
     let overrides = format!("--etcd-servers-overrides=/events#http://{}", second.endpoint());
     let (server, api) = Api::start(&stack, 0, &[overrides]).await;
@@ -53,9 +52,8 @@ async fn events_on_their_own_journal_fill_and_crash_alone() {
 
     cluster.node(0).start().unwrap();
     second.start().unwrap();
-    second.wait_ready(TIMEOUT).await.unwrap();
+    second.wait_ready().await.unwrap();
     until("events return after the crash", async || api.event("default", 100).await.is_ok()).await;
     stack.stop(vec![server]).await;
-    assert!(!second.stop(TIMEOUT).await);
-    assert!(cluster.stop().await.is_empty());
+    other.stop().await.unwrap();
 }

@@ -4,10 +4,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use local_cluster::kubernetes::{Component, ControlPlane, Intervals, Programs, Storage};
-use local_cluster::members::{Engine, MemberOptions, Members, Program, Stock, TIMEOUT};
+use local_cluster::members::{Engine, Program, Stock};
+use local_cluster::{Deployment, TIMEOUT, repository};
 use tokio::time::{Instant, sleep};
-
-use crate::support::repository;
 
 /// Lists the config maps from the watch cache.
 const CACHED: &str = "get --raw=/api/v1/namespaces/shop/configmaps?resourceVersion=0";
@@ -20,7 +19,7 @@ struct Server<'a> {
 }
 
 impl Server<'_> {
-    async fn start<'a>(plane: &'a ControlPlane, number: usize, members: &Members) -> Server<'a> {
+    async fn start<'a>(plane: &'a ControlPlane, number: usize, members: &Deployment) -> Server<'a> {
         let endpoints = members.iter().map(|member| member.client_url()).collect();
         let storage = Storage { endpoints, certificate_files: members[0].client_certificate() };
         let server = Server { plane, process: plane.api_server(number, &storage, &Intervals::default()).unwrap() };
@@ -86,9 +85,9 @@ fn an_api_server_under_load_goes_through_the_switch_and_back() {
         return local_cluster::skipped("there is no kube-apiserver or no etcd");
     };
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let flags = vec!["--watch-progress-notify-interval=5s".into()];
-    let options = MemberOptions { count: 3, stock: Some(stock), tls: true, flags, ..Default::default() };
-    let members = runtime.block_on(Members::start(options, Program::Stock)).unwrap();
+    let flags = ["--watch-progress-notify-interval=5s"];
+    let members =
+        runtime.block_on(Deployment::members(3).stock(stock).tls().flags(flags).start_as(Program::Stock)).unwrap();
     members.set_variable("ETCD_SWITCH_AFTER", "3s");
     let plane = ControlPlane::prepare(programs).unwrap();
     let server = runtime.block_on(Server::start(&plane, 0, &members));

@@ -8,13 +8,13 @@ use local_cluster::{Adapter, Signal};
 use proto::Position;
 use tokio::time::{Instant, sleep};
 
-use crate::support::{Stack, TIMEOUT};
+use crate::support::{Stack, TIMEOUT, adapters, plane};
 
 #[tokio::test]
 #[ignore = "make test-kubernetes"]
 async fn two_api_servers_survive_killed_adapters() {
     // Write checkpoints as often as possible. With the default, the load is too short to cause a checkpoint.
-    let stack = Stack::start_with(2, |_, _| vec!["--checkpoint-tail-bytes=100000".into()]).await;
+    let stack = Stack::start_under(plane(), adapters(2).flags(["--checkpoint-tail-bytes=100000"])).await;
     let first = stack.plane.api_server(0, &stack.storage(0), &Intervals::default()).unwrap();
     stack.plane.ready(&first).await.unwrap();
     let second = stack.plane.api_server(1, &stack.storage(1), &Intervals::default()).unwrap();
@@ -25,19 +25,18 @@ async fn two_api_servers_survive_killed_adapters() {
     load.wait_for("loading", TIMEOUT).await.unwrap();
     // An adapter must be able to start with an empty directory even if the journal no longer has its first entries. So
     // wait until the journal is trimmed, and then restart an adapter without its directory.
-    let journal = stack.cluster.journal("kubernetes").await.unwrap();
+    let journal = stack.deployment.cluster().journal("kubernetes").await.unwrap();
     let deadline = Instant::now() + TIMEOUT;
     while !journal.describe().await.is_ok_and(|description| description.start > Position(1)) {
-        assert!(Instant::now() < deadline, "the journal is not trimmed; {}", stack.adapters[0].log_end());
+        assert!(Instant::now() < deadline, "the journal is not trimmed; {}", stack.deployment[0].log_end());
         sleep(Duration::from_millis(100)).await;
     }
-    stack.adapters[0].kill9();
-    std::fs::remove_dir_all(stack.adapters[0].dir()).unwrap();
-    kill_and_restart(&stack.adapters[0], Duration::ZERO).await;
+    stack.deployment[0].wipe().unwrap();
+    kill_and_restart(&stack.deployment[0], Duration::ZERO).await;
     sleep(Duration::from_secs(6)).await;
-    kill_and_restart(&stack.adapters[0], Duration::from_secs(2)).await;
+    kill_and_restart(&stack.deployment[0], Duration::from_secs(2)).await;
     sleep(Duration::from_secs(6)).await;
-    kill_and_restart(&stack.adapters[1], Duration::ZERO).await;
+    kill_and_restart(&stack.deployment[1], Duration::ZERO).await;
     match load.finish().await {
         Ok(output) => print!("{output}"),
         Err(error) => stack.panic_with_logs(&both, error),
@@ -61,10 +60,9 @@ async fn an_api_server_fails_over_to_the_other_adapter() {
 
     let load = stack.plane.driver(&both, "load", &["--for=50s", "--within=4m", "--all-reads"]).unwrap();
     load.wait_for("loading", TIMEOUT).await.unwrap();
-    for adapter in &stack.adapters {
+    for adapter in stack.deployment.iter() {
         sleep(Duration::from_secs(5)).await;
-        let child = adapter.child().expect("the adapter process is running").to_string();
-        assert!(std::process::Command::new("kill").args(["-9", &child]).status().unwrap().success());
+        adapter.kill_child("child").unwrap();
         sleep(Duration::from_secs(5)).await;
         // Restart the adapter as for an upgrade: its clients fail over, and return.
         adapter.send(Signal::HangUp);
@@ -83,6 +81,6 @@ async fn kill_and_restart(adapter: &Adapter, pause: Duration) {
     sleep(pause).await;
     let begun = Instant::now();
     adapter.start().unwrap();
-    adapter.wait_ready(TIMEOUT).await.unwrap();
+    adapter.wait_ready().await.unwrap();
     println!("{} was killed, and ready again {:.2} s after its start", adapter.name(), begun.elapsed().as_secs_f64());
 }

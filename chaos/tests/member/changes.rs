@@ -1,7 +1,8 @@
 //! Members are added, promoted, moved and removed while clients write.
 
 use journal_client::Change;
-use local_cluster::members::{Member, MemberOptions, Members, Program};
+use local_cluster::Deployment;
+use local_cluster::members::{Member, Program, stock};
 use proto::NodeId;
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::maintenance_client::MaintenanceClient;
@@ -10,12 +11,11 @@ use proto::etcd::{
 };
 
 use crate::operator::*;
-use crate::support::stock;
 
 const REMOVED: &str = "this member was removed from the cluster";
 
-async fn start(count: usize) -> Members {
-    Members::start(MemberOptions { count, ..Default::default() }, Program::Ours).await.unwrap()
+async fn start(count: usize) -> Deployment {
+    Deployment::members(count).start().await.unwrap()
 }
 
 /// `kubeadm reset` wipes the machine as soon as the member is not listed, whatever became of its call.
@@ -38,8 +38,8 @@ async fn reset(leaving: &Member, id: u64, staying: &Member) {
 /// With kubeadm's TLS. The oldest members leave, so each removal also moves the leaders.
 #[tokio::test]
 async fn kubeadm_grows_a_cluster_to_three_and_shrinks_it_to_one() {
-    let mut members = Members::start(MemberOptions { tls: true, ..Default::default() }, Program::Ours).await.unwrap();
-    let (first, mut writer) = (members[0].clone(), members.writer().unwrap());
+    let mut members = Deployment::members(1).tls().start().await.unwrap();
+    let (first, mut writer) = (members[0].clone(), members.record());
     let first_id = listed_id(&first).await;
     let (second, second_id) = join(&mut members, &first, &mut writer).await;
     let (third, third_id) = join(&mut members, &second, &mut writer).await;
@@ -54,7 +54,7 @@ async fn kubeadm_grows_a_cluster_to_three_and_shrinks_it_to_one() {
     let last = try_remove(&third, third_id).await.unwrap_err();
     assert_eq!(last.message(), "etcdserver: re-configuration failed due to not enough started members");
     third.kill9();
-    third.start(Program::Ours).unwrap();
+    third.start_as(Program::Ours).unwrap();
     writer.check(&[third]).await.unwrap();
 }
 
@@ -67,13 +67,13 @@ async fn cluster_api_replaces_the_leader_of_one_and_of_three() {
 }
 
 /// Cluster API adds a machine, moves the leadership to it, and removes an old machine at once.
-pub async fn replace_the_leader(mut members: Members) {
-    let (first, mut writer) = (members[0].clone(), members.writer().unwrap());
+pub async fn replace_the_leader(mut members: Deployment) {
+    let (first, mut writer) = (members[0].clone(), members.record());
     let (new, new_id) = join(&mut members, &first, &mut writer).await;
     let old_id = status(&first).await.leader;
     let name = list(&first).await.unwrap().into_iter().find(|member| member.id == old_id).unwrap().name;
     let (old, staying): (Vec<_>, Vec<_>) = members.iter().cloned().partition(|member| member.name() == name);
-    let mut maintenance = MaintenanceClient::new(old[0].channel().unwrap());
+    let mut maintenance = MaintenanceClient::new(old[0].channel());
     // On a busy machine, the call may time out, or another adapter may take the leadership first.
     let moved = async || match maintenance.move_leader(MoveLeaderRequest { target_id: new_id }).await {
         Err(status) if status.code() == tonic::Code::Unavailable => false,
@@ -86,7 +86,7 @@ pub async fn replace_the_leader(mut members: Members) {
     assert!(old[0].wait_end().await.unwrap().success(), "etcd exits with 0, so that systemd leaves it stopped");
     assert!(old[0].log_text().contains(REMOVED));
     wait_for_voters(&staying.iter().collect::<Vec<_>>()).await;
-    old[0].start(Program::Ours).unwrap();
+    old[0].start_as(Program::Ours).unwrap();
     assert!(!old[0].wait_end().await.unwrap().success());
     assert_eq!(old[0].log_text().matches(REMOVED).count(), 2);
     writer.check(&staying).await.unwrap();
@@ -96,9 +96,9 @@ pub async fn replace_the_leader(mut members: Members) {
 #[tokio::test]
 async fn a_join_can_be_given_up_at_each_step() {
     let mut members = start(1).await;
-    let (first, writer) = (members[0].clone(), members.writer().unwrap());
+    let (first, writer) = (members[0].clone(), members.record());
     let new = members.add().unwrap();
-    new.start(Program::Ours).unwrap();
+    new.start_as(Program::Ours).unwrap();
     assert!(!new.wait_end().await.unwrap().success());
     assert!(new.log_text().contains("run `etcdctl member add` first"));
 
@@ -110,9 +110,9 @@ async fn a_join_can_be_given_up_at_each_step() {
     let id = add(&first, &new, true).await;
     let early = cluster(&first).member_promote(MemberPromoteRequest { id }).await.unwrap_err();
     assert_eq!(early.message(), "etcdserver: can only promote a learner member which is in sync with leader");
-    new.start(Program::Ours).unwrap();
+    new.start_as(Program::Ours).unwrap();
     wait_for_id(&new, id).await;
-    let mut kv = KvClient::new(new.channel().unwrap());
+    let mut kv = KvClient::new(new.channel());
     kv.range(RangeRequest { key: "a".into(), serializable: true, ..Default::default() }).await.unwrap();
     assert!(status(&new).await.is_learner);
     let put = kv.put(PutRequest { key: "a".into(), ..Default::default() }).await.unwrap_err();
@@ -123,7 +123,7 @@ async fn a_join_can_be_given_up_at_each_step() {
     wait_for_voters(&[&first]).await;
 
     let id = add(&first, &new, true).await;
-    new.start(Program::Ours).unwrap();
+    new.start_as(Program::Ours).unwrap();
     promote(&first, id).await;
     remove(&first, id).await;
     new.wipe().unwrap();
@@ -135,7 +135,7 @@ async fn a_join_can_be_given_up_at_each_step() {
 #[tokio::test]
 async fn an_interrupted_removal_is_finished_by_the_next_call() {
     let members = start(2).await;
-    let (leaving, staying, writer) = (&members[0], &members[1], members.writer().unwrap());
+    let (leaving, staying, writer) = (&members[0], &members[1], members.record());
     let (id, node) = (listed_id(leaving).await, NodeId(node_status(leaving).await.unwrap().node_id));
     let admin = journal(staying);
     let asked = async || admin.change_members(Change::Remove { node }).await.is_ok();
@@ -153,13 +153,13 @@ async fn an_interrupted_removal_is_finished_by_the_next_call() {
 #[tokio::test]
 async fn a_wiped_member_is_refused_until_it_is_added_again() {
     let members = start(3).await;
-    let ([wiped, second, third], writer) = ([&members[0], &members[1], &members[2]], members.writer().unwrap());
+    let ([wiped, second, third], writer) = ([&members[0], &members[1], &members[2]], members.record());
     let (id, third_id) = (listed_id(wiped).await, listed_id(third).await);
     wiped.wipe().unwrap();
     for (starts, state, engine) in [(1, "new", "etcd"), (2, "new", "journal"), (3, "existing", "journal")] {
         wiped.set_flag("initial-cluster-state", state);
         wiped.set_variable("ETCD_ENGINE", engine);
-        wiped.start(Program::Ours).unwrap();
+        wiped.start_as(Program::Ours).unwrap();
         assert!(!wiped.wait_end().await.unwrap().success());
         assert_eq!(wiped.log_text().matches("has lost its data: remove it and add it again").count(), starts);
     }
@@ -173,7 +173,7 @@ async fn a_wiped_member_is_refused_until_it_is_added_again() {
 
     remove(second, id).await;
     add(second, wiped, false).await;
-    wiped.start(Program::Ours).unwrap();
+    wiped.start_as(Program::Ours).unwrap();
     wait_for_voters(&[second, third, wiped]).await;
     writer.check(&members).await.unwrap();
 }
@@ -182,7 +182,7 @@ async fn a_wiped_member_is_refused_until_it_is_added_again() {
 #[tokio::test]
 async fn members_keep_their_ids_when_names_and_addresses_change() {
     let mut members = start(3).await;
-    let writer = members.writer().unwrap();
+    let writer = members.record();
     let mut ids = Vec::new();
     for (number, member) in members.iter().enumerate() {
         ids.push(listed_id(member).await);
@@ -199,7 +199,7 @@ async fn members_keep_their_ids_when_names_and_addresses_change() {
     members[0].wait_until("updating the member", updated).await.unwrap();
     moved.set_flag("listen-peer-urls", &place.peer_url());
     moved.set_flag("initial-advertise-peer-urls", &place.peer_url());
-    moved.start(Program::Ours).unwrap();
+    moved.start_as(Program::Ours).unwrap();
     wait_for_voters(&[&members[0], &members[1], &place]).await;
     members[0].kill9();
     writer.check(&members[1..3]).await.unwrap();
@@ -208,12 +208,11 @@ async fn members_keep_their_ids_when_names_and_addresses_change() {
 #[tokio::test]
 async fn a_stock_etcd_that_joins_fails_and_can_be_removed() {
     let Some(stock) = stock("3.6") else { return };
-    let options = MemberOptions { stock: Some(stock), ..Default::default() };
-    let mut members = Members::start(options, Program::Ours).await.unwrap();
-    let (first, writer) = (members[0].clone(), members.writer().unwrap());
+    let mut members = Deployment::members(1).stock(stock).start().await.unwrap();
+    let (first, writer) = (members[0].clone(), members.record());
     let new = members.add().unwrap();
     let id = add(&first, &new, false).await;
-    new.start(Program::Stock).unwrap();
+    new.start_as(Program::Stock).unwrap();
     assert!(!new.wait_end().await.unwrap().success());
     try_remove(&first, id).await.unwrap();
     wait_for_voters(&[&first]).await;

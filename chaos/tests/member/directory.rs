@@ -3,13 +3,12 @@
 
 use std::process::Command;
 
-use local_cluster::Signal;
-use local_cluster::members::{Member, MemberOptions, Members, Program, Stock, Writer};
+use local_cluster::members::{Member, Program, Stock, stock};
+use local_cluster::{Deployment, Recorder, Signal, Workload};
 use proto::etcd::RangeRequest;
 use proto::etcd::kv_client::KvClient;
 
 use crate::operator::{join, list, status, wait_for_voters};
-use crate::support::stock;
 
 /// The name, size and time of change of each file. Stock etcd touches the directories to see whether it may write.
 fn files(member: &Member) -> String {
@@ -21,14 +20,14 @@ fn files(member: &Member) -> String {
 /// Starts the member, which must exit with an error that contains `why`.
 async fn refuses(member: &Member, why: &str) {
     let before = member.log_text().len();
-    member.start(Program::Ours).unwrap();
+    member.start_as(Program::Ours).unwrap();
     assert!(!member.wait_end().await.unwrap().success());
     assert!(member.log_text()[before..].contains(why), "{why}");
 }
 
 async fn stock_etcd_exits(member: &Member) {
     let before = files(member);
-    member.start(Program::Stock).unwrap();
+    member.start_as(Program::Stock).unwrap();
     assert!(!member.wait_end().await.unwrap().success());
     assert_eq!(files(member), before);
 }
@@ -37,15 +36,15 @@ async fn stock_etcd_exits(member: &Member) {
 async fn stock_etcd_exits_on_a_forming_and_on_a_formed_directory() {
     for version in Stock::VERSIONS {
         let Some(stock) = stock(version) else { continue };
-        let members = Members::prepare(MemberOptions { count: 2, stock: Some(stock), ..Default::default() }).unwrap();
+        let members = Deployment::members(2).stock(stock).prepare().await.unwrap();
         let member = &members[0];
-        member.start(Program::Ours).unwrap();
+        member.start_as(Program::Ours).unwrap();
         member.wait_log("forming the cluster").await.unwrap();
         member.kill9();
         stock_etcd_exits(member).await;
 
         member.set_flag("initial-cluster", &format!("m0={}", member.peer_url()));
-        member.start(Program::Ours).unwrap();
+        member.start_as(Program::Ours).unwrap();
         member.wait_ready().await.unwrap();
         member.stop().await.unwrap();
         stock_etcd_exits(member).await;
@@ -58,9 +57,8 @@ async fn stock_etcd_exits_on_a_forming_and_on_a_formed_directory() {
 #[tokio::test]
 async fn a_deleted_fence_is_set_again_unless_stock_etcd_came_first() {
     let Some(stock) = stock("3.7") else { return };
-    let options = MemberOptions { stock: Some(stock), ..Default::default() };
-    let members = Members::start(options, Program::Ours).await.unwrap();
-    let (member, writer) = (&members[0], members.writer().unwrap());
+    let members = Deployment::members(1).stock(stock).start().await.unwrap();
+    let (member, writer) = (&members[0], members.record());
     let fence = member.data_dir().join("member/snap");
     std::fs::remove_file(&fence).unwrap();
     member.wait_until("fenced again", async || fence.is_file()).await.unwrap();
@@ -84,15 +82,15 @@ async fn a_deleted_fence_is_set_again_unless_stock_etcd_came_first() {
 
 #[tokio::test]
 async fn a_directory_that_has_lost_a_part_begins_no_empty_cluster() {
-    let members = Members::prepare(MemberOptions::default()).unwrap();
+    let members = Deployment::members(1).prepare().await.unwrap();
     let (member, wal, away) = (&members[0], members.dir().join("wal"), members.dir().join("away"));
     member.set_flag("discovery-srv", "example.org");
     refuses(member, "use --initial-cluster").await;
     assert!(!member.data_dir().join("member").exists());
     member.remove_flag("discovery-srv");
     member.set_flag("wal-dir", wal.to_str().unwrap());
-    member.start(Program::Ours).unwrap();
-    let written = members.writer().unwrap().check(&members).await.unwrap();
+    member.start_as(Program::Ours).unwrap();
+    let written = members.record().check(&members).await.unwrap();
     member.stop().await.unwrap();
 
     for (part, why) in [
@@ -113,33 +111,33 @@ async fn a_directory_that_has_lost_a_part_begins_no_empty_cluster() {
 
 async fn keys(member: &Member) -> Vec<bytes::Bytes> {
     let all = RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..Default::default() };
-    let found = KvClient::new(member.channel().unwrap()).range(all).await.unwrap().into_inner();
+    let found = KvClient::new(member.channel()).range(all).await.unwrap().into_inner();
     found.kvs.into_iter().map(|pair| pair.key).collect()
 }
 
 #[tokio::test]
 async fn force_new_cluster_acts_once_and_only_without_a_majority() {
-    let mut members = Members::start(MemberOptions { count: 3, ..Default::default() }, Program::Ours).await.unwrap();
+    let mut members = Deployment::members(3).start().await.unwrap();
     let member = members[0].clone();
-    members.writer().unwrap().check(&members).await.unwrap();
+    members.record().check(&members).await.unwrap();
     member.stop().await.unwrap();
     member.set_flag("force-new-cluster", "true");
     refuses(&member, "the cluster still works without this member").await;
     // The service manager repeats the start while the others are down for a moment.
     members[1..].iter().for_each(Member::kill9);
-    member.start(Program::Ours).unwrap();
+    member.start_as(Program::Ours).unwrap();
     member.wait_log("was set at the last start too").await.unwrap();
-    members[1..].iter().for_each(|other| other.start(Program::Ours).unwrap());
+    members[1..].iter().for_each(|other| other.start_as(Program::Ours).unwrap());
     member.remove_flag("force-new-cluster");
     member.replace(Program::Ours).await.unwrap();
-    members.writer().unwrap().check(&members).await.unwrap();
+    members.record().check(&members).await.unwrap();
 
     let (had, revision) = (keys(&member).await, status(&member).await.header.unwrap().revision);
     member.stop().await.unwrap();
     member.set_flag("force-new-cluster", "true");
     members[1..].iter().for_each(|lost| lost.wipe().unwrap());
     // The first attempt is interrupted.
-    member.start(Program::Ours).unwrap();
+    member.start_as(Program::Ours).unwrap();
     member.wait_log("forcing a new cluster").await.unwrap();
     member.kill9();
     member.replace(Program::Ours).await.unwrap();
@@ -148,7 +146,7 @@ async fn force_new_cluster_acts_once_and_only_without_a_majority() {
     assert!(member.data_dir().join("member/journal-before-force/node").exists());
 
     // With two members, the other has no majority, so only the record keeps the flag from acting again.
-    let mut writer = Writer::begin(&members[..1]).unwrap();
+    let mut writer = Recorder::start(&members[..1], Workload::default());
     let (new, _) = join(&mut members, &member, &mut writer).await;
     wait_for_voters(&[&member, &new]).await;
     member.replace(Program::Ours).await.unwrap();
@@ -159,34 +157,34 @@ async fn force_new_cluster_acts_once_and_only_without_a_majority() {
 /// The other members were only down. One of them has also lost its store, and so its record of the journal.
 #[tokio::test]
 async fn a_majority_does_not_follow_a_member_that_was_forced_by_mistake() {
-    let members = Members::start(MemberOptions { count: 3, ..Default::default() }, Program::Ours).await.unwrap();
+    let members = Deployment::members(3).start().await.unwrap();
     let (forced, others) = (&members[0], &members[1..]);
-    members.writer().unwrap().check(&members).await.unwrap();
+    members.record().check(&members).await.unwrap();
     forced.stop().await.unwrap();
-    let written = Writer::begin(others).unwrap().check(others).await.unwrap();
+    let written = Recorder::start(others, Workload::default()).check(others).await.unwrap();
     others.iter().for_each(Member::kill9);
     forced.set_flag("force-new-cluster", "true");
     forced.replace(Program::Ours).await.unwrap();
 
     std::fs::remove_dir_all(others[0].data_dir().join("member/adapter")).unwrap();
-    others.iter().for_each(|member| member.start(Program::Ours).unwrap());
+    others.iter().for_each(|member| member.start_as(Program::Ours).unwrap());
     for member in others {
         member.wait_ready().await.unwrap();
         written.check(member).await.unwrap();
     }
-    Writer::begin(others).unwrap().check(others).await.unwrap();
+    Recorder::start(others, Workload::default()).check(others).await.unwrap();
 }
 
 /// As with etcd, the member that continues has every write that it has acknowledged.
 #[tokio::test]
 async fn force_new_cluster_keeps_what_only_the_store_holds() {
-    let members = Members::start(MemberOptions { count: 3, ..Default::default() }, Program::Ours).await.unwrap();
+    let members = Deployment::members(3).start().await.unwrap();
     let member = &members[0];
-    members.writer().unwrap().check(&members).await.unwrap();
+    members.record().check(&members).await.unwrap();
     // The member's node hangs until it is killed. The adapter uses the other nodes.
     let node = member.child("node").unwrap().to_string();
     assert!(Command::new("kill").args(["-STOP", &node]).status().unwrap().success());
-    let written = Writer::begin(&members[..1]).unwrap().check(&members[..1]).await.unwrap();
+    let written = Recorder::start(&members[..1], Workload::default()).check(&members[..1]).await.unwrap();
     member.send(Signal::Terminate);
     member.wait_end().await.unwrap();
     members[1..].iter().for_each(|lost| lost.wipe().unwrap());

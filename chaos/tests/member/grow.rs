@@ -3,8 +3,8 @@
 
 use std::process::Command;
 
-use local_cluster::members::{Member, MemberOptions, Members, Program, Writer};
-use local_cluster::{CertificateFiles, Ports, Process, certificate_files, sibling_program};
+use local_cluster::members::{Member, Program};
+use local_cluster::{CertificateFiles, Deployment, Recorder, Running, certificate_files, run, sibling_program};
 
 use crate::operator::{add, list, listed_id, promote, remove};
 
@@ -12,16 +12,15 @@ const PAGE: &str = include_str!("../../../docs/operations/grow.md");
 
 /// Three members under writes, and three nodes that wait to be added.
 struct Growth {
-    members: Members,
-    writer: Writer,
+    members: Deployment,
+    writer: Recorder,
     replacements: Vec<(String, String)>,
-    _nodes: (Vec<Process>, Ports),
+    _nodes: Vec<Running>,
 }
 
 impl Growth {
     async fn begin() -> Growth {
-        let options = MemberOptions { count: 3, tls: true, ..Default::default() };
-        let (members, ports) = (Members::start(options, Program::Ours).await.unwrap(), Ports::claim().unwrap());
+        let members = Deployment::members(3).tls().start().await.unwrap();
         let tls = members.dir().join("tls");
         let CertificateFiles { ca, cert, key } = certificate_files(&tls, "m0");
         let files = [("ca.crt", ca), ("peer.crt", cert), ("peer.key", key)];
@@ -29,17 +28,17 @@ impl Growth {
             files.map(|(name, file)| (format!("/etc/kubernetes/pki/etcd/{name}"), file.display().to_string())).into();
         let mut nodes = Vec::new();
         for (number, member) in members.iter().enumerate() {
-            let (name, address) = (format!("m{}", number + 7), format!("127.0.0.1:{}", ports.of(number, 0)));
+            let (name, address) = (format!("m{}", number + 7), members.spare_address().to_string());
             let CertificateFiles { ca, cert, key } = certificate_files(&tls, &name);
             let mut node = Command::new(sibling_program("journal-server").unwrap());
             node.args(["--join", "--name", &name, "--listen", &address, "--advertise", &address]);
             node.arg("--tls-peer-names=m*").arg("--data-dir").arg(members.dir().join(&name));
             node.arg("--ca-file").arg(ca).arg("--cert-file").arg(cert).arg("--key-file").arg(key);
-            nodes.push(Process::spawn(node, &members.dir().join(format!("{name}.log"))).unwrap());
+            nodes.push(members.spawn(node).unwrap());
             replacements.push((format!("10.0.0.{}:7400", number + 1), address));
             replacements.push((format!("10.0.0.1{}:2380", number + 1), member.peer_endpoint().to_string()));
         }
-        Growth { writer: members.writer().unwrap(), members, replacements, _nodes: (nodes, ports) }
+        Growth { writer: members.record(), members, replacements, _nodes: nodes }
     }
 
     /// The part of the page's section that follows `after`, up to `until`.
@@ -56,9 +55,7 @@ impl Growth {
         let path = format!("{}:{}", tool.parent().unwrap().display(), std::env::var("PATH").unwrap());
         let mut shell = Command::new("sh");
         shell.args(["-ec", &script]).env("PATH", path).env("JOURNAL_TIMEOUT", "60s");
-        let output = tokio::task::spawn_blocking(move || shell.output().unwrap()).await.unwrap();
-        let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-        if output.status.success() { Ok(printed) } else { Err(printed) }
+        tokio::task::spawn_blocking(move || run(&mut shell)).await.unwrap()
     }
 
     fn set_endpoints(&self, member: &Member) {
@@ -81,7 +78,7 @@ impl Growth {
         self.all_serve().await;
         assert_eq!(list(&self.members[0]).await.unwrap().len(), 3);
         self.members.iter().for_each(Member::kill9);
-        self.members[0].start(Program::Ours).unwrap();
+        self.members[0].start_as(Program::Ours).unwrap();
         self.writer.check(&self.members[..1]).await.unwrap();
     }
 }
@@ -99,14 +96,14 @@ async fn the_page_on_growing_works_as_written() {
     let (first, new) = (growth.members[0].clone(), growth.members.add().unwrap());
     growth.set_endpoints(&new);
     let id = add(&first, &new, true).await;
-    new.start(Program::Ours).unwrap();
+    new.start_as(Program::Ours).unwrap();
     promote(&first, id).await;
     remove(&first, listed_id(&growth.members[1]).await).await;
     growth.members[1].wait_end().await.unwrap();
     assert!(first.data_dir().join("member/journal").exists() && !new.data_dir().join("member/journal").exists());
     growth.members.iter().for_each(Member::kill9);
-    new.start(Program::Ours).unwrap();
-    growth.writer.add(&new).unwrap();
+    new.start_as(Program::Ours).unwrap();
+    growth.writer.add(&new);
     growth.writer.check(&[new]).await.unwrap();
 }
 

@@ -11,6 +11,5 @@ mod grow;
 mod new;
 mod operator;
 mod stock;
-mod support;
 mod switch;
 mod takeover;

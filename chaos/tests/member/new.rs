@@ -6,17 +6,16 @@ use std::sync::Arc;
 
 use journal_client::tls::Identity;
 use journal_client::{Cluster, Settings, TcpConnector, Tls};
-use local_cluster::members::{Member, MemberOptions, Members, Program, TIMEOUT};
-use local_cluster::{CertificateFiles, certificate_files};
+use local_cluster::members::{Member, Program};
+use local_cluster::{CertificateFiles, Deployment, TIMEOUT, certificate_files};
 
 use crate::operator::{id_of, list, node_status, wait_for_voters};
 
 #[tokio::test]
 async fn three_members_form_and_outlive_the_loss_of_one() {
-    for tls in [false, true] {
-        let options = MemberOptions { count: 3, tls, ..Default::default() };
-        let members = Members::start(options, Program::Ours).await.unwrap();
-        let writer = members.writer().unwrap();
+    for setup in [Deployment::members(3), Deployment::members(3).tls()] {
+        let members = setup.start().await.unwrap();
+        let writer = members.record();
         wait_for_voters(&members.iter().collect::<Vec<_>>()).await;
         assert!(members[0].page("/readyz?verbose").await.unwrap().body.contains("[+]engine journal\n"));
 
@@ -29,7 +28,7 @@ async fn three_members_form_and_outlive_the_loss_of_one() {
 
         // kubeadm rewrites the list at an upgrade.
         members[0].set_flag("initial-cluster", &format!("m0={}", members[0].peer_url()));
-        members[0].start(Program::Ours).unwrap();
+        members[0].start_as(Program::Ours).unwrap();
         writer.check(&members).await.unwrap();
         assert_eq!(list(&members[0]).await.unwrap().len(), 3);
     }
@@ -37,10 +36,9 @@ async fn three_members_form_and_outlive_the_loss_of_one() {
 
 #[tokio::test]
 async fn clients_fail_over_to_another_member_without_a_setting() {
-    for tls in [false, true] {
-        let options = MemberOptions { count: 2, tls, ..Default::default() };
-        let members = Members::start(options, Program::Ours).await.unwrap();
-        let (member, writer) = (&members[0], members.writer().unwrap());
+    for setup in [Deployment::members(2), Deployment::members(2).tls()] {
+        let members = setup.start().await.unwrap();
+        let (member, writer) = (&members[0], members.record());
         writer.wait_for_write(member).await.unwrap();
         let (own, other) = (id_of(member).await, id_of(&members[1]).await);
         assert_ne!(own, other);
@@ -59,7 +57,7 @@ async fn clients_fail_over_to_another_member_without_a_setting() {
 /// A store keeps four times its largest file free. So a huge sparse file makes the disk count as full.
 #[tokio::test]
 async fn a_member_that_lacks_space_fails_over_and_raises_no_alarm() {
-    let members = Members::start(MemberOptions { count: 2, ..Default::default() }, Program::Ours).await.unwrap();
+    let members = Deployment::members(2).start().await.unwrap();
     let (member, other) = (&members[0], id_of(&members[1]).await);
     let fill = |member: &Member| {
         let file = std::fs::File::create(member.data_dir().join("member/adapter/store/huge")).unwrap();
@@ -68,7 +66,7 @@ async fn a_member_that_lacks_space_fails_over_and_raises_no_alarm() {
     let has_alarm = async || members[1].page("/health").await.is_ok_and(|page| page.body.contains("NOSPACE"));
     fill(member);
     member.wait_until("forwarding its clients", async || try_id(member).await == Some(other)).await.unwrap();
-    members.writer().unwrap().check(&members).await.unwrap();
+    members.record().check(&members).await.unwrap();
     assert!(!has_alarm().await);
 
     fill(&members[1]);
@@ -76,29 +74,29 @@ async fn a_member_that_lacks_space_fails_over_and_raises_no_alarm() {
 }
 
 async fn try_id(member: &Member) -> Option<u64> {
-    let mut client = proto::etcd::maintenance_client::MaintenanceClient::new(member.channel().unwrap());
+    let mut client = proto::etcd::maintenance_client::MaintenanceClient::new(member.channel());
     Some(client.status(proto::etcd::StatusRequest {}).await.ok()?.into_inner().header?.member_id)
 }
 
 /// The first member is killed while it waits for the others, and was given a wrong list.
 #[tokio::test]
 async fn an_interrupted_first_start_can_be_repeated_and_corrected() {
-    let members = Members::prepare(MemberOptions { count: 2, ..Default::default() }).unwrap();
+    let members = Deployment::members(2).prepare().await.unwrap();
     members[0].set_flag("initial-cluster-token", "a mistake");
-    members.iter().for_each(|member| member.start(Program::Ours).unwrap());
+    members.iter().for_each(|member| member.start_as(Program::Ours).unwrap());
     members[0].wait_log("was started with another initial-cluster").await.unwrap();
     assert!(members[0].data_dir().join("member/snap").is_file());
     members.iter().for_each(Member::kill9);
 
     members[0].remove_flag("initial-cluster-token");
-    members.iter().for_each(|member| member.start(Program::Ours).unwrap());
-    members.writer().unwrap().check(&members).await.unwrap();
+    members.iter().for_each(|member| member.start_as(Program::Ours).unwrap());
+    members.record().check(&members).await.unwrap();
 }
 
 #[tokio::test]
 async fn a_single_member_survives_a_changed_address() {
-    let mut members = Members::start(MemberOptions { tls: true, ..Default::default() }, Program::Ours).await.unwrap();
-    let (member, writer) = (members[0].clone(), members.writer().unwrap());
+    let mut members = Deployment::members(1).tls().start().await.unwrap();
+    let (member, writer) = (members[0].clone(), members.record());
     writer.wait_for_write(&member).await.unwrap();
     let (id, elsewhere) = (id_of(&member).await, members.add().unwrap().peer_url());
     member.set_flag("listen-peer-urls", &elsewhere);
@@ -110,8 +108,7 @@ async fn a_single_member_survives_a_changed_address() {
 
 #[tokio::test]
 async fn only_peers_reach_the_node() {
-    let options = MemberOptions { tls: true, flags: vec!["--peer-cert-allowed-cn=m0".into()], ..Default::default() };
-    let members = Members::start(options, Program::Ours).await.unwrap();
+    let members = Deployment::members(1).tls().flags(["--peer-cert-allowed-cn=m0"]).start().await.unwrap();
     let (address, dir) = (members[0].peer_endpoint().to_string(), members.dir().join("tls"));
     let is_answered = async |tls: Option<Tls>| {
         let connector = Arc::new(TcpConnector::new(tls, false).unwrap());
@@ -121,6 +118,7 @@ async fn only_peers_reach_the_node() {
         |CertificateFiles { ca, cert, key }| Tls { ca, identity: Some(Identity { cert, key }), server_name: None };
     let own = with(certificate_files(&dir, "m0"));
     members[0].wait_until("answering a peer", async || is_answered(Some(own.clone())).await).await.unwrap();
+    local_cluster::run(&mut members.tool("journal", &["status"])).unwrap();
     let other_dir = members.dir().join("other");
     local_cluster::issue(&other_dir, &["m0"]).unwrap();
     let forged = Tls { ca: own.ca.clone(), ..with(certificate_files(&other_dir, "m0")) };
@@ -132,23 +130,23 @@ async fn only_peers_reach_the_node() {
 
 #[tokio::test]
 async fn self_signed_peers_form_a_cluster_with_a_warning() {
-    let members = Members::prepare(MemberOptions { count: 2, ..Default::default() }).unwrap();
+    let members = Deployment::members(2).prepare().await.unwrap();
     let https = |urls: String| urls.replace("http://", "https://");
     for member in members.iter() {
         member.set_flag("peer-auto-tls", "true");
         member.set_flag("listen-peer-urls", &https(member.peer_url()).replace("127.0.0.1", "0.0.0.0"));
         member.set_flag("initial-advertise-peer-urls", &https(member.peer_url()));
         member.set_flag("initial-cluster", &https(members.initial_cluster()));
-        member.start(Program::Ours).unwrap();
+        member.start_as(Program::Ours).unwrap();
     }
-    members.writer().unwrap().check(&members).await.unwrap();
+    members.record().check(&members).await.unwrap();
     assert!(members[0].log_text().contains("the peer port is as open as etcd's"));
 }
 
 /// systemd sends SIGTERM to all processes of a unit.
 #[tokio::test]
 async fn systemd_is_notified_and_the_adapter_stops_before_the_node() {
-    let members = Members::prepare(MemberOptions::default()).unwrap();
+    let members = Deployment::members(1).prepare().await.unwrap();
     let (member, path) = (&members[0], members.dir().join("notify"));
     let socket = UnixDatagram::bind(&path).unwrap();
     socket.set_read_timeout(Some(TIMEOUT)).unwrap();
@@ -162,7 +160,7 @@ async fn systemd_is_notified_and_the_adapter_stops_before_the_node() {
         }
     };
     member.set_variable("NOTIFY_SOCKET", path.to_str().unwrap());
-    member.start(Program::Ours).unwrap();
+    member.start_as(Program::Ours).unwrap();
     assert_eq!(next(), "READY=1");
     assert!(member.engine().await.is_some());
 
@@ -175,9 +173,9 @@ async fn systemd_is_notified_and_the_adapter_stops_before_the_node() {
     assert!(!log.contains(r#""level":"error""#), "{log}");
 }
 
-#[test]
-fn the_version_and_the_help_have_etcds_form() {
-    let members = Members::prepare(MemberOptions::default()).unwrap();
+#[tokio::test]
+async fn the_version_and_the_help_have_etcds_form() {
+    let members = Deployment::members(1).prepare().await.unwrap();
     let print = |flag: &str| {
         let output = Command::new(members[0].bin().join("etcd")).arg(flag).output().unwrap();
         assert!(output.status.success(), "{flag}");

@@ -5,15 +5,15 @@ use std::sync::Arc;
 
 use journal_client::tls::Identity;
 use journal_client::{Admin, Cluster, NodeStatus, Settings, TcpConnector, Tls};
-use local_cluster::CertificateFiles;
-use local_cluster::members::{Channel, Member, Members, Program, Writer};
+use local_cluster::members::{Member, Program};
+use local_cluster::{CertificateFiles, Channel, Deployment, Recorder};
 use proto::etcd::cluster_client::ClusterClient;
 use proto::etcd::maintenance_client::MaintenanceClient;
 use proto::etcd::{self, *};
 use tonic::{Code, Status};
 
 pub fn cluster(at: &Member) -> ClusterClient<Channel> {
-    ClusterClient::new(at.channel().unwrap())
+    ClusterClient::new(at.channel())
 }
 
 pub async fn list(at: &Member) -> Result<Vec<etcd::Member>, Status> {
@@ -25,7 +25,7 @@ pub async fn status(at: &Member) -> StatusResponse {
 }
 
 async fn try_status(at: &Member) -> Option<StatusResponse> {
-    Some(MaintenanceClient::new(at.channel().unwrap()).status(StatusRequest {}).await.ok()?.into_inner())
+    Some(MaintenanceClient::new(at.channel()).status(StatusRequest {}).await.ok()?.into_inner())
 }
 
 /// The member's record, once `at` can list it. `Status` would not do for the id, because another member answers for one
@@ -91,12 +91,12 @@ pub async fn is_unlisted(at: &Member, id: u64) -> bool {
 }
 
 /// Adds a new member as `kubeadm join` does. Returns it with its id.
-pub async fn join(members: &mut Members, at: &Member, writer: &mut Writer) -> (Member, u64) {
+pub async fn join(members: &mut Deployment, at: &Member, writer: &mut Recorder) -> (Member, u64) {
     let new = members.add().unwrap();
     let id = add(at, &new, true).await;
-    new.start(Program::Ours).unwrap();
+    new.start_as(Program::Ours).unwrap();
     promote(at, id).await;
-    writer.add(&new).unwrap();
+    writer.add(&new);
     (new, id)
 }
 

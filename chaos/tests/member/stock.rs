@@ -4,20 +4,18 @@ use std::sync::Arc;
 
 use journal_client::tls::Identity;
 use journal_client::{Connector, TcpConnector, Tls};
-use local_cluster::members::{Engine, MemberOptions, Members, Program};
+use local_cluster::Deployment;
+use local_cluster::members::{Engine, Program, stock};
 use proto::etcd::MemberAddRequest;
 use proto::etcd::cluster_client::ClusterClient;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-
-use crate::support::stock;
 
 /// With kubeadm's TLS. One member is changed back, as a roll-back of the manifest would do.
 #[tokio::test]
 async fn a_rolling_change_keeps_the_cluster_on_etcd() {
     let Some(stock) = stock("3.6") else { return };
-    let options = MemberOptions { count: 3, stock: Some(stock), tls: true, ..Default::default() };
-    let members = Members::start(options, Program::Stock).await.unwrap();
-    let writer = members.writer().unwrap();
+    let members = Deployment::members(3).stock(stock).tls().start_as(Program::Stock).await.unwrap();
+    let writer = members.record();
     members.replace_all(Program::Ours).await.unwrap();
     members.wait_engine(Engine::Etcd).await.unwrap();
     let explains = async || members[1].page("/readyz?verbose").await.unwrap().body.contains("[+]switch ");
@@ -31,9 +29,8 @@ async fn a_rolling_change_keeps_the_cluster_on_etcd() {
 #[tokio::test]
 async fn stock_etcd_and_its_supervisor_end_together() {
     let Some(stock) = stock("3.5") else { return };
-    let members = Members::start(MemberOptions { stock: Some(stock), ..Default::default() }, Program::Stock).await;
-    let members = members.unwrap();
-    let (member, writer) = (&members[0], members.writer().unwrap());
+    let members = Deployment::members(1).stock(stock).start_as(Program::Stock).await.unwrap();
+    let (member, writer) = (&members[0], members.record());
     // etcd runs in another directory than its supervisor.
     member.set_flag("data-dir", "data");
     member.replace(Program::Ours).await.unwrap();
@@ -53,8 +50,7 @@ async fn stock_etcd_and_its_supervisor_end_together() {
 #[tokio::test]
 async fn only_peers_reach_the_peer_pages_of_stock_etcd() {
     let Some(stock) = stock("3.7") else { return };
-    let options = MemberOptions { stock: Some(stock), tls: true, ..Default::default() };
-    let members = Members::start(options, Program::Stock).await.unwrap();
+    let members = Deployment::members(1).stock(stock).tls().start_as(Program::Stock).await.unwrap();
     members[0].set_flag("peer-cert-allowed-cn", "m0");
     members[0].replace(Program::Ours).await.unwrap();
     let address = members[0].peer_endpoint();
@@ -85,16 +81,15 @@ async fn only_peers_reach_the_peer_pages_of_stock_etcd() {
 #[tokio::test]
 async fn an_empty_member_joins_an_etcd_cluster_as_etcd() {
     let Some(stock) = stock("3.6") else { return };
-    let options = MemberOptions { stock: Some(stock), tls: true, ..Default::default() };
-    let mut members = Members::start(options, Program::Stock).await.unwrap();
+    let mut members = Deployment::members(1).stock(stock).tls().start_as(Program::Stock).await.unwrap();
     let new = members.add().unwrap();
     let request = MemberAddRequest { peer_ur_ls: vec![new.peer_url()], is_learner: true };
-    ClusterClient::new(members[0].channel().unwrap()).member_add(request).await.unwrap();
-    let writer = members.writer().unwrap();
+    ClusterClient::new(members[0].channel()).member_add(request).await.unwrap();
+    let writer = members.record();
     writer.wait_for_write(&members[0]).await.unwrap();
     members[0].stop().await.unwrap();
 
-    new.start(Program::Ours).unwrap();
+    new.start_as(Program::Ours).unwrap();
     new.wait_until("alive", async || new.page("/livez").await.is_ok_and(|page| page.status == 200)).await.unwrap();
     assert_eq!(new.page("/readyz").await.unwrap().status, 503);
     members[0].replace(Program::Stock).await.unwrap();

@@ -1,23 +1,20 @@
 //! The data directory of a single etcd member is taken over in place.
 
-use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use local_cluster::members::{Engine, Member, MemberOptions, Members, Program, Stock};
+use local_cluster::Deployment;
+use local_cluster::members::{Engine, Member, Program, Stock, stock};
 use proto::etcd::MemberRemoveRequest;
 use proto::etcd::cluster_client::ClusterClient;
 use tokio::time::{Instant, sleep};
 
-use crate::support::stock;
-
 /// Stock etcd. Our program finds no `etcd.stock` beside it.
-async fn without_a_child(stock: Stock, count: usize) -> Members {
+async fn without_a_child(stock: Stock, count: usize) -> Deployment {
     // With a short election timeout, a single member starts sooner.
-    let flags = vec!["--heartbeat-interval=20".into(), "--election-timeout=200".into()];
-    let flags = if count == 1 { flags } else { vec!["--strict-reconfig-check=false".into()] };
-    let options = MemberOptions { count, stock: Some(stock), flags, ..Default::default() };
-    let members = Members::start(options, Program::Stock).await.unwrap();
+    let flags = vec!["--heartbeat-interval=20", "--election-timeout=200"];
+    let flags = if count == 1 { flags } else { vec!["--strict-reconfig-check=false"] };
+    let members = Deployment::members(count).stock(stock).flags(flags).start_as(Program::Stock).await.unwrap();
     members.iter().for_each(|member| std::fs::remove_file(member.bin().join("etcd.stock")).unwrap());
     members
 }
@@ -29,8 +26,7 @@ fn run(command: &mut Command) -> String {
 }
 
 fn etcdctl(member: &Member, line: &str) -> String {
-    let program = local_cluster::etcd::etcdctl(Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap());
-    let mut command = Command::new(program.unwrap().expect("etcdctl can be built if etcd can"));
+    let mut command = Command::new(local_cluster::peer("etcdctl").expect("etcdctl can be built if etcd can"));
     run(command.args(["--endpoints", &member.client_url(), "--command-timeout=30s"]).args(line.split(' ')))
 }
 
@@ -56,7 +52,7 @@ async fn revisions_leases_users_and_the_member_id_are_kept() {
 
         member.stop().await.unwrap();
         let database = std::fs::read(member.data_dir().join("member/snap/db")).unwrap();
-        member.start(Program::Ours).unwrap();
+        member.start_as(Program::Ours).unwrap();
         member.wait_engine(Engine::Journal).await.unwrap();
         assert_eq!(as_root("get a --rev=2"), "a\n1\n", "{version}");
         assert!(as_root("put c 4 -w json").contains(r#""revision":6"#), "{version}");
@@ -69,7 +65,7 @@ async fn revisions_leases_users_and_the_member_id_are_kept() {
 
         // A manifest that is rolled back meets the fence.
         member.stop().await.unwrap();
-        member.start(Program::Stock).unwrap();
+        member.start_as(Program::Stock).unwrap();
         assert!(!member.wait_end().await.unwrap().success(), "{version}");
     }
 }
@@ -82,17 +78,17 @@ async fn a_takeover_may_be_killed_at_any_time() {
     let members = without_a_child(stock, 1).await;
     // A clean stop writes the member list to the database. A takeover is refused while it is only in the log.
     members[0].replace(Program::Stock).await.unwrap();
-    let (member, writer) = (&members[0], members.writer().unwrap());
+    let (member, writer) = (&members[0], members.record());
     let (dir, mut delay) = (member.data_dir().join("member"), Duration::ZERO);
     let mut rounds = 0;
     while dir.join("snap").is_dir() {
         if rounds > 0 {
-            member.start(Program::Stock).unwrap();
+            member.start_as(Program::Stock).unwrap();
         }
         writer.wait_for_write(member).await.unwrap();
         member.kill9();
         let begun = member.log_text().matches(BEGINS).count();
-        member.start(Program::Ours).unwrap();
+        member.start_as(Program::Ours).unwrap();
         member.wait_until("taking over", async || member.log_text().matches(BEGINS).count() > begun).await.unwrap();
         let deadline = Instant::now() + delay;
         // The last round is killed as soon as the fence is there.
@@ -118,7 +114,7 @@ async fn a_member_of_several_is_refused_without_stock_etcd() {
     let members = without_a_child(stock, 2).await;
     members.iter().for_each(Member::kill9);
     let before = files(&members[0]);
-    members[0].start(Program::Ours).unwrap();
+    members[0].start_as(Program::Ours).unwrap();
     assert!(!members[0].wait_end().await.unwrap().success());
     let log = members[0].log_text();
     assert!(log.contains("this directory belongs to an etcd cluster") && log.contains("Nothing was changed"));
@@ -136,9 +132,9 @@ async fn a_removed_member_is_not_taken_over() {
     let id = list.lines().find(|line| line.contains(&removed.peer_url())).unwrap().split(',').next().unwrap();
     let request = MemberRemoveRequest { id: u64::from_str_radix(id, 16).unwrap() };
     // The member may stop before it answers.
-    let _ = ClusterClient::new(removed.channel().unwrap()).member_remove(request).await;
+    let _ = ClusterClient::new(removed.channel()).member_remove(request).await;
     removed.wait_end().await.unwrap();
-    removed.start(Program::Ours).unwrap();
+    removed.start_as(Program::Ours).unwrap();
     assert!(!removed.wait_end().await.unwrap().success());
     assert!(removed.log_text().contains("this member is not in its etcd cluster's member list"));
 }
@@ -147,10 +143,9 @@ async fn a_removed_member_is_not_taken_over() {
 #[tokio::test]
 async fn a_member_starts_after_etcdutl_snapshot_restore() {
     let Some(stock) = stock("3.6") else { return };
-    let variables = vec![("ETCD_SWITCH_AFTER".into(), "1s".into())];
-    let options = MemberOptions { stock: Some(stock.clone()), variables, ..Default::default() };
-    let members = Members::start(options, Program::Ours).await.unwrap();
-    let (member, writer) = (&members[0], members.writer().unwrap());
+    let members =
+        Deployment::members(1).stock(stock.clone()).variable("ETCD_SWITCH_AFTER", "1s").start().await.unwrap();
+    let (member, writer) = (&members[0], members.record());
     let written = writer.check(&members).await.unwrap();
     let snapshot = members.dir().join("snapshot.db");
     etcdctl(member, &format!("snapshot save {}", snapshot.display()));
@@ -169,7 +164,7 @@ async fn a_member_starts_after_etcdutl_snapshot_restore() {
         if !has_stock {
             std::fs::remove_file(member.bin().join("etcd.stock")).unwrap();
         }
-        member.start(Program::Ours).unwrap();
+        member.start_as(Program::Ours).unwrap();
         member.wait_engine(Engine::Journal).await.unwrap();
         written.check(member).await.unwrap();
         assert_eq!(etcdctl(member, "get later"), "");

@@ -4,11 +4,11 @@ use std::io::Write;
 use std::process::{Command, Stdio};
 
 use etcd_replica::partitions::{KUBERNETES_KEY, TABLE_KEY};
-use local_cluster::{Adapter, get, sibling_program};
+use local_cluster::{Adapter, Client, Deployment, get, sibling_program};
 use proto::etcd::auth_client::AuthClient;
 use proto::etcd::{AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest};
 
-use crate::support::{Client, Deployment, TIMEOUT, metric_value, wait_until};
+use crate::support::{TIMEOUT, metric_value, wait_until};
 
 /// Runs a subcommand. Returns its output if it succeeds, and its error message otherwise.
 fn run_with(adapter: &Adapter, args: &str, input: &str) -> Result<String, String> {
@@ -36,8 +36,8 @@ async fn stored(client: &mut Client) -> Option<String> {
 
 #[tokio::test]
 async fn only_a_valid_and_current_table_replaces_the_table() {
-    let deployment = Deployment::ephemeral().await;
-    let (adapter, mut client) = (&deployment.adapters[0], deployment.client(0));
+    let deployment = Deployment::ephemeral().start().await.unwrap();
+    let (adapter, mut client) = (&deployment[0], deployment.client(0));
     client.put(KUBERNETES_KEY, "").await.unwrap();
     let printed = run(adapter, "partitions table").unwrap();
     assert_has(&printed, "/registry/events/");
@@ -66,24 +66,24 @@ async fn only_a_valid_and_current_table_replaces_the_table() {
     assert!(!stored(&mut client).await.unwrap().contains("acme"));
     run(adapter, "partitions reset").unwrap();
     assert_eq!(stored(&mut client).await, None);
-    deployment.stop().await;
+    deployment.stop().await.unwrap();
 }
 
 #[tokio::test]
 async fn a_negative_default_quota_is_shown_as_no_limit() {
-    let deployment = Deployment::ephemeral_with(|_| vec!["--quota-backend-bytes=-1".into()]).await;
-    let adapter = &deployment.adapters[0];
+    let deployment = Deployment::ephemeral().flags(["--quota-backend-bytes=-1"]).start().await.unwrap();
+    let adapter = &deployment[0];
     run(adapter, "partitions put acme default /acme/").unwrap();
     let is_shown = |line: &str| line.ends_with(" acme") && line.contains("no limit");
     wait_until("the partition is shown", async || run(adapter, "partitions").unwrap().lines().any(is_shown)).await;
     assert_has(&run(adapter, "tier").unwrap(), "No tier is set.");
-    deployment.stop().await;
+    deployment.stop().await.unwrap();
 }
 
 #[tokio::test]
 async fn a_tier_is_set_for_all_adapters_and_skips_none_silently() {
-    let deployment = Deployment::on_a_journal(2).await;
-    let ([first, second], mut client) = ([0, 1].map(|number| &deployment.adapters[number]), deployment.client(0));
+    let deployment = Deployment::separate(2).start().await.unwrap();
+    let ([first, second], mut client) = ([0, 1].map(|number| &deployment[number]), deployment.client(0));
     if !run(first, "tier").unwrap().contains("fit this adapter: small") {
         assert_has(&run(first, "tier set small").unwrap_err(), "and needs");
         return local_cluster::skipped("this machine is too small for any tier");
@@ -104,12 +104,12 @@ async fn a_tier_is_set_for_all_adapters_and_skips_none_silently() {
     run(first, "tier unset").unwrap();
     assert_eq!(stored(&mut client).await, None);
 
-    assert!(!second.stop(TIMEOUT).await);
+    second.stop().await.unwrap();
     assert_has(&run(first, "tier set small").unwrap_err(), "a2 cannot be asked");
     assert_eq!(stored(&mut client).await, None);
     assert_has(&run(first, "tier set small --skip=a2").unwrap(), "a2 was not checked");
     assert_eq!(stored(&mut client).await.unwrap(), "tier small\n");
-    deployment.stop().await;
+    deployment.stop().await.unwrap();
 }
 
 #[tokio::test]
@@ -119,8 +119,8 @@ async fn too_many_watchers_raise_the_warning_and_refuse_the_tier() {
     use proto::etcd::watch_request::RequestUnion;
     use proto::etcd::{WatchCreateRequest, WatchRequest};
 
-    let deployment = Deployment::ephemeral().await;
-    let (adapter, mut client) = (&deployment.adapters[0], deployment.client(0));
+    let deployment = Deployment::ephemeral().start().await.unwrap();
+    let (adapter, mut client) = (&deployment[0], deployment.client(0));
     client.put(TABLE_KEY, "tier small").await.unwrap();
     let watchers = etcd_replica::partitions::TIERS[0].watchers as usize * 11 / 10;
     let create = RequestUnion::CreateRequest(WatchCreateRequest { key: "k".into(), ..Default::default() });
@@ -136,8 +136,8 @@ async fn too_many_watchers_raise_the_warning_and_refuse_the_tier() {
 
 #[tokio::test]
 async fn with_authentication_only_root_sees_partitions_and_usage() {
-    let deployment = Deployment::ephemeral_with(|_| vec!["--bcrypt-cost=4".into()]).await;
-    let adapter = &deployment.adapters[0];
+    let deployment = Deployment::ephemeral().flags(["--bcrypt-cost=4"]).start().await.unwrap();
+    let adapter = &deployment[0];
     let mut auth = AuthClient::new(deployment.client(0).channel);
     for name in ["root", "alice"] {
         let user = AuthUserAddRequest { name: name.into(), password: "secret".into(), ..Default::default() };
@@ -155,5 +155,5 @@ async fn with_authentication_only_root_sees_partitions_and_usage() {
         assert_eq!(get(address, "/adapter/usage", TIMEOUT).await.unwrap().status, 403);
         assert_eq!(get(address, "/adapter/capacity", TIMEOUT).await.unwrap().status, 403);
     }
-    deployment.stop().await;
+    deployment.stop().await.unwrap();
 }

@@ -2,23 +2,22 @@
 //! from the third node's data directory into a new cluster.
 
 use std::collections::BTreeMap;
-use std::process::Command;
 
 use bytes::Bytes;
 use journal_client::ReadJournal;
-use local_cluster::{Options, sibling_program};
+use local_cluster::{Client, Deployment, run};
 use proto::Position;
 use proto::etcd::RangeRequest;
 
-use crate::support::{Client, Deployment, TIMEOUT, wait_until};
+use crate::support::wait_until;
 
 /// The test trims the old journal first. The restored journal therefore lacks the early entries, and the new adapter
 /// must start from a checkpoint that was restored with the journal. Existing keys keep their revisions, and new writes
 /// get far higher revisions. The cluster id that clients see stays the same.
 #[tokio::test]
 async fn a_restored_journal_keeps_all_revisions() {
-    let lost = Deployment::on(Options::default(), 1, |_| vec!["--checkpoint-tail-bytes=20000".into()]).await;
-    let (mut client, cluster) = (lost.client(0), lost.cluster.as_ref().unwrap());
+    let lost = Deployment::separate(1).flags(["--checkpoint-tail-bytes=20000"]).start().await.unwrap();
+    let (mut client, cluster) = (lost.client(0), lost.cluster());
     let mut written = BTreeMap::new();
     for number in 0..200 {
         if number % 50 == 0 {
@@ -44,7 +43,7 @@ async fn a_restored_journal_keeps_all_revisions() {
         .await;
     }
     let old_cluster_id = cluster_id(&mut client).await;
-    lost.adapters.iter().for_each(|adapter| adapter.kill9());
+    lost[0].kill9();
     let tail = journal.check_tail().await.unwrap().tail;
     wait_until("the remaining node has all entries", async || {
         cluster.status(2).await.unwrap().group(journal.id()).is_some_and(|group| group.durable >= tail.0)
@@ -52,17 +51,14 @@ async fn a_restored_journal_keeps_all_revisions() {
     .await;
     cluster.nodes().iter().for_each(|node| node.kill9());
 
-    let new = Deployment::on_a_journal(0).await;
-    let mut restore = Command::new(sibling_program("journal").unwrap());
-    restore.env("JOURNAL_ENDPOINTS", new.cluster.as_ref().unwrap().endpoints().join(","));
-    let restored = restore.arg("salvage").arg(cluster.node(2).dir()).output().unwrap();
-    assert!(restored.status.success(), "{restored:?}");
-    let journal = new.cluster.as_ref().unwrap().journal("kubernetes").await.unwrap();
+    let mut new = Deployment::separate(0).start().await.unwrap();
+    run(new.tool("journal", &["salvage"]).arg(cluster.node(2).dir())).unwrap();
+    let journal = new.cluster().journal("kubernetes").await.unwrap();
     assert!(journal.describe().await.unwrap().start > Position(1));
 
-    let adapter = new.another(Vec::new());
-    adapter.wait_ready(TIMEOUT).await.unwrap();
-    let mut client = Client::of(&adapter);
+    let adapter = new.add().unwrap();
+    adapter.restart().await.unwrap();
+    let mut client = adapter.client();
     assert_eq!(cluster_id(&mut client).await, old_cluster_id, "the restore changed the cluster id");
     for (key, expected) in written {
         assert_eq!(client.get(&key).await.unwrap(), Some(expected), "{key}");

@@ -4,9 +4,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 
-use local_cluster::Options;
-
-use crate::support::Deployment;
+use local_cluster::{Deployment, Options};
 
 fn mode(path: &Path) -> u32 {
     path.metadata().unwrap().permissions().mode() & 0o777
@@ -20,21 +18,20 @@ fn tree(path: PathBuf) -> Vec<PathBuf> {
 
 #[tokio::test]
 async fn files_are_private_and_sockets_keep_the_usual_mode() {
-    let dir = tempfile::tempdir().unwrap();
-    let (socket, usual) = (dir.path().join("metrics"), dir.path().join("usual"));
-    let deployment = Deployment::on_each(Options { nodes: Some(1), ..Options::default() }, 1, |_, _, port| {
-        vec![format!("--listen-metrics-urls=http://127.0.0.1:{},unix://{}", port + 2, socket.display())]
-    })
-    .await;
+    let setup = Deployment::separate(1).nodes(Options { nodes: Some(1), ..Options::default() });
+    let deployment = setup.prepare().await.unwrap();
+    let (adapter, [socket, usual]) = (&deployment[0], ["metrics", "usual"].map(|name| deployment.dir().join(name)));
+    let urls = format!("http://{},unix://{}", adapter.metrics_endpoint(), socket.display());
+    adapter.set_flag("listen-metrics-urls", &urls);
+    deployment.start().await.unwrap();
     let _usual = UnixListener::bind(&usual).unwrap();
     assert_eq!(mode(&socket), mode(&usual));
 
     deployment.client(0).put("secret", "value").await.unwrap();
-    let adapter = &deployment.adapters[0];
-    adapter.stop(crate::support::TIMEOUT).await;
-    let paths = tree(adapter.dir());
+    adapter.stop().await.unwrap();
+    let paths = tree(adapter.data_dir());
     assert!(paths.iter().any(|path| path.extension().is_some_and(|it| it == "sst")), "{paths:?}");
     let open: Vec<_> = paths.iter().filter(|path| mode(path) & 0o077 != 0).collect();
     assert!(open.is_empty(), "{open:?}");
-    deployment.stop().await;
+    deployment.stop().await.unwrap();
 }

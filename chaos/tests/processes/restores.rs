@@ -1,7 +1,6 @@
 //! Restores that are killed, repeated, or made after the loss of a majority, and the archiver that follows them.
 
-use std::net::{SocketAddr, TcpListener};
-use std::path::Path;
+use std::net::TcpListener;
 use std::pin::pin;
 use std::process::Command;
 use std::sync::Arc;
@@ -11,21 +10,20 @@ use etcd_recovery::metrics::now_ms;
 use etcd_recovery::restore::{env, restore};
 use etcd_recovery::transfer::Destination;
 use journal_client::{FillingKind, ReadJournal};
-use local_cluster::{Adapter, Cluster, Options, Process, Signal, get, sibling_program};
-use tempfile::TempDir;
+use local_cluster::{Deployment, Options, Process, Running, run, sibling_program};
 
-use crate::support::{Client, Deployment, TIMEOUT, wait_until};
+use crate::support::{lose_all_nodes, put, serves, wait_archiver_metric, wait_until};
 
 /// A dropped future sends no further request, like a killed process. Each round lets the restore go further.
 #[tokio::test]
 async fn a_killed_restore_is_invisible_and_can_be_run_again() {
-    let site = Site::start(1, 1).await;
-    site.put("kept").await;
-    let (name, cluster) = ("kubernetes".parse().unwrap(), site.cluster());
+    let deployment = start(1, 1).await;
+    put(&deployment[0], "kept").await;
+    let (name, cluster) = ("kubernetes".parse().unwrap(), deployment.cluster());
     let old = Arc::new(cluster.client().unwrap().journal(&name).await.unwrap());
     let before = old.describe().await.unwrap();
-    let mut content = restore(old, &before, &env(site.dir.path())).await.unwrap();
-    site.put("undone").await;
+    let mut content = restore(old, &before, &env(deployment.dir())).await.unwrap();
+    put(&deployment[0], "undone").await;
 
     let (mut polls, mut invisible) = (1, 0);
     let lines = loop {
@@ -45,7 +43,7 @@ async fn a_killed_restore_is_invisible_and_can_be_run_again() {
         polls += 1 + polls / 3;
     };
     assert!(invisible >= 4 && lines[1].starts_with("Not restored: "), "{invisible} rounds, {lines:?}");
-    serves(&site.deployment.adapters[0], &["kept"], &["undone"]).await;
+    serves(&deployment[0], &["kept"], &["undone"]).await;
 }
 
 /// Runs a future, and drops it instead of polling it more than `polls` times.
@@ -70,7 +68,7 @@ async fn the_work_directory_of_a_killed_command_is_deleted() {
     let waiting = command(&["restore", &from, "--file=unused", "--dry-run", &work]);
     let waiting = Process::spawn(waiting, &logs.path().join("log")).unwrap();
     let _connection = silent.accept().unwrap();
-    let other = || run(command(&["restore", "--from=http://127.0.0.1:1", "--file=unused", "--dry-run", &work]));
+    let other = || run(&mut command(&["restore", "--from=http://127.0.0.1:1", "--file=unused", "--dry-run", &work]));
     assert!(other().unwrap_err().contains("no adapter could be asked"));
     assert_eq!(count(), 1, "the directory of a running command stays");
     drop(waiting);
@@ -82,21 +80,21 @@ async fn the_work_directory_of_a_killed_command_is_deleted() {
 /// The remaining node and the second adapter both lack the last writes.
 #[tokio::test]
 async fn a_lost_majority_loses_no_write_that_an_adapter_holds() {
-    let site = Site::start(3, 2).await;
-    let [furthest, behind] = &site.deployment.adapters[..] else { unreachable!() };
-    site.put("early").await;
+    let deployment = start(3, 2).await;
+    let [furthest, behind] = &deployment[..] else { unreachable!() };
+    put(&deployment[0], "early").await;
     serves(behind, &["early"], &[]).await;
-    behind.stop(TIMEOUT).await;
-    site.cluster().node(2).kill9();
-    site.put("late").await;
-    site.lose_all_nodes().await;
+    behind.stop().await.unwrap();
+    deployment.cluster().node(2).kill9();
+    put(&deployment[0], "late").await;
+    lose_all_nodes(&deployment).await;
     behind.start().unwrap();
 
-    let (furthest_url, behind_url) = (url(furthest), url(behind));
-    let answers = async || site.restore(&behind_url, &["--file=unused", "--dry-run"]).is_ok();
+    let (furthest_url, behind_url) = (furthest.client_url(), behind.client_url());
+    let answers = async || run_restore(&deployment, &behind_url, &["--file=unused", "--dry-run"]).is_ok();
     wait_until("the second adapter hands out its store", answers).await;
     let from = format!("{furthest_url},{behind_url},http://127.0.0.1:1");
-    let printed = site.restore(&from, &["--replace"]).unwrap();
+    let printed = run_restore(&deployment, &from, &["--replace"]).unwrap();
     for expected in [
         &format!("Source: the adapter {furthest_url}."),
         "May be lost: the last writes that were acknowledged by http://127.0.0.1:1.",
@@ -112,192 +110,127 @@ async fn a_lost_majority_loses_no_write_that_an_adapter_holds() {
 /// The adapter is killed before it flushes its store again.
 #[tokio::test]
 async fn a_restore_says_that_a_killed_adapters_store_lacks_writes() {
-    let site = Site::start(1, 1).await;
-    let (adapter, dry_run) = (&site.deployment.adapters[0], ["--file=unused", "--dry-run"]);
-    let dir = adapter.dir().display().to_string();
-    site.put("flushed").await;
-    adapter.stop(TIMEOUT).await;
-    assert!(!site.restore(&dir, &dry_run).unwrap().contains("Not in this source"));
+    let deployment = start(1, 1).await;
+    let (adapter, dry_run) = (&deployment[0], ["--file=unused", "--dry-run"]);
+    let dir = adapter.data_dir().display().to_string();
+    put(&deployment[0], "flushed").await;
+    adapter.stop().await.unwrap();
+    assert!(!run_restore(&deployment, &dir, &dry_run).unwrap().contains("Not in this source"));
     adapter.start().unwrap();
-    adapter.wait_ready(TIMEOUT).await.unwrap();
-    site.put("unflushed").await;
+    adapter.wait_ready().await.unwrap();
+    put(&deployment[0], "unflushed").await;
     adapter.kill9();
-    site.lose_all_nodes().await;
+    lose_all_nodes(&deployment).await;
 
     let warns = |printed: String| printed.contains("Not in this source") || printed.contains(" 2 keys");
-    wait_until("the store is read with a warning", async || site.restore(&dir, &dry_run).is_ok_and(warns)).await;
+    wait_until("the store is read with a warning", async || run_restore(&deployment, &dir, &dry_run).is_ok_and(warns))
+        .await;
     adapter.start().unwrap();
-    let answers = async || site.restore(&url(adapter), &dry_run).is_ok_and(warns);
+    let answers = async || run_restore(&deployment, &adapter.client_url(), &dry_run).is_ok_and(warns);
     wait_until("the adapter is read with a warning", answers).await;
 }
 
 /// Both restores go onto new nodes, so the two journals have the same lineage, the same id and the same positions.
 #[tokio::test]
 async fn two_restores_of_one_source_do_not_splice_in_the_archive() {
-    let site = Site::start(1, 1).await;
-    let (_archiver, adapter) = (site.archiver(), &site.deployment.adapters[0]);
-    site.put("kept").await;
-    let snapshot = site.path("snapshot.db");
-    site.restore(&url(adapter), &["--file", &snapshot]).unwrap();
+    let deployment = start(1, 1).await;
+    let (_archiver, adapter) = (start_archiver(&deployment), &deployment[0]);
+    put(&deployment[0], "kept").await;
+    let snapshot = deployment.path("snapshot.db");
+    run_restore(&deployment, &adapter.client_url(), &["--file", &snapshot]).unwrap();
     for keys in [&["abandoned"][..], &["second", "third"]] {
-        site.lose_all_nodes().await;
-        site.restore(&snapshot, &["--replace"]).unwrap();
+        lose_all_nodes(&deployment).await;
+        run_restore(&deployment, &snapshot, &["--replace"]).unwrap();
         serves(adapter, &["kept"], &["abandoned"]).await;
         for key in keys {
-            site.put(key).await;
+            put(&deployment[0], key).await;
         }
-        site.archived(1 + keys.len(), &[]).await;
+        archived(&deployment, 1 + keys.len(), &[]).await;
     }
-    site.put("fourth").await;
-    site.archived(4, &[]).await;
-    site.lose_all_nodes().await;
-    let printed = site.restore(&site.path("archive"), &["--replace"]).unwrap();
+    put(&deployment[0], "fourth").await;
+    archived(&deployment, 4, &[]).await;
+    lose_all_nodes(&deployment).await;
+    let printed = run_restore(&deployment, &deployment.archive(), &["--replace"]).unwrap();
     assert!(printed.contains(" 4 keys"), "{printed}");
-    site.put("after").await;
+    put(&deployment[0], "after").await;
     serves(adapter, &["kept", "second", "third", "fourth"], &["abandoned"]).await;
 }
 
 #[tokio::test]
 async fn the_archiver_follows_a_replacement_but_not_a_created_journal() {
-    let site = Site::start(1, 1).await;
-    let (mut archiver, adapter) = (site.archiver(), &site.deployment.adapters[0]);
-    site.put("kept").await;
-    site.archived(1, &[]).await;
-    let (snapshot, first) = (site.path("snapshot.db"), site.timelines().remove(0));
-    site.restore(&url(adapter), &["--file", &snapshot]).unwrap();
+    let deployment = start(1, 1).await;
+    let (archiver, adapter) = (start_archiver(&deployment), &deployment[0]);
+    put(&deployment[0], "kept").await;
+    archived(&deployment, 1, &[]).await;
+    let (snapshot, first) = (deployment.path("snapshot.db"), timelines(&deployment).remove(0));
+    run_restore(&deployment, &adapter.client_url(), &["--file", &snapshot]).unwrap();
 
     // The archiver misses both a write and the replacement.
-    archiver.signal(Signal::Terminate);
-    wait_until("the archiver stops", async || archiver.ended().is_some()).await;
-    site.put("undone").await;
-    assert!(site.restore(&snapshot, &[]).unwrap_err().contains("add --replace"));
-    assert!(site.restore(&snapshot, &["--replace", "--journal=typo"]).unwrap_err().contains("--journal kubernetes"));
-    let node = site.cluster().node(0).dir().display().to_string();
-    assert!(site.restore(&node, &["--replace"]).unwrap_err().contains("journal salvage"));
+    archiver.stop().await.unwrap();
+    put(&deployment[0], "undone").await;
+    assert!(run_restore(&deployment, &snapshot, &[]).unwrap_err().contains("add --replace"));
+    assert!(
+        run_restore(&deployment, &snapshot, &["--replace", "--journal=typo"])
+            .unwrap_err()
+            .contains("--journal kubernetes")
+    );
+    let node = deployment.cluster().node(0).dir().display().to_string();
+    assert!(run_restore(&deployment, &node, &["--replace"]).unwrap_err().contains("journal salvage"));
     for flags in [&["--replace", "--dry-run"][..], &["--replace"]] {
         serves(adapter, &["undone"], &[]).await;
-        let printed = site.restore(&snapshot, flags).unwrap();
+        let printed = run_restore(&deployment, &snapshot, flags).unwrap();
         assert!(printed.contains("Not restored: 1 writes beyond the source"), "{printed}");
     }
     serves(adapter, &["kept"], &["undone"]).await;
-    let journals = site.cluster().client().unwrap().admin().list().await.unwrap();
+    let journals = deployment.cluster().client().unwrap().admin().list().await.unwrap();
     let closed = journals.iter().find(|journal| journal.name.contains(".closed-")).unwrap();
-    let printed = site.restore(&format!("journal:{}", closed.name), &["--file=unused", "--dry-run"]).unwrap();
+    let printed =
+        run_restore(&deployment, &format!("journal:{}", closed.name), &["--file=unused", "--dry-run"]).unwrap();
     assert!(printed.contains(" 2 keys"), "{printed}");
-    let _archiver = site.archiver();
-    site.put("second").await;
-    site.put("third").await;
-    site.archived(3, &[]).await;
-    site.archived(2, &["--timeline", &first]).await;
+    let _archiver = start_archiver(&deployment);
+    put(&deployment[0], "second").await;
+    put(&deployment[0], "third").await;
+    archived(&deployment, 3, &[]).await;
+    archived(&deployment, 2, &["--timeline", &first]).await;
 
-    site.lose_all_nodes().await;
-    site.cluster().create_adapters_journal().await.unwrap();
-    site.wait_refuses(1).await;
-    assert_eq!(site.timelines().len(), 2);
-    site.restore(&site.path("archive"), &["--replace"]).unwrap();
-    site.wait_refuses(0).await;
-    site.put("fourth").await;
-    site.archived(4, &[]).await;
+    lose_all_nodes(&deployment).await;
+    deployment.cluster().create_adapters_journal().await.unwrap();
+    wait_archiver_metric(&deployment, "archive_refuses_journal", |value| value == 1).await;
+    assert_eq!(timelines(&deployment).len(), 2);
+    run_restore(&deployment, &deployment.archive(), &["--replace"]).unwrap();
+    wait_archiver_metric(&deployment, "archive_refuses_journal", |value| value == 0).await;
+    put(&deployment[0], "fourth").await;
+    archived(&deployment, 4, &[]).await;
 }
 
-struct Site {
-    deployment: Deployment,
-    dir: TempDir,
+async fn start(nodes: usize, adapters: usize) -> Deployment {
+    let options = Options { nodes: Some(nodes), ..Options::default() };
+    Deployment::separate(adapters).nodes(options).start().await.unwrap()
 }
 
-impl Site {
-    async fn start(nodes: usize, adapters: usize) -> Site {
-        let options = Options { nodes: Some(nodes), ..Options::default() };
-        Site { deployment: Deployment::on(options, adapters, |_| Vec::new()).await, dir: tempfile::tempdir().unwrap() }
-    }
-
-    fn cluster(&self) -> &Cluster {
-        self.deployment.cluster.as_ref().unwrap()
-    }
-
-    fn path(&self, name: &str) -> String {
-        self.dir.path().join(name).display().to_string()
-    }
-
-    /// Puts a key through the first adapter, which may be restarting.
-    async fn put(&self, key: &str) {
-        wait_until("a put succeeds", async || self.deployment.client(0).put(key, "x").await.is_ok()).await;
-    }
-
-    /// Starts new, empty nodes at the old addresses.
-    async fn lose_all_nodes(&self) {
-        let nodes = self.cluster().nodes();
-        nodes.iter().for_each(|node| node.kill9());
-        for node in nodes {
-            node.wipe().unwrap();
-            node.start().unwrap();
-        }
-        self.cluster().wait_ready().await.unwrap();
-    }
-
-    fn command(&self, args: &[&str]) -> Command {
-        let mut command = command(args);
-        command.arg(format!("--journal-endpoints={}", self.cluster().endpoints().join(",")));
-        command.arg("--work-dir").arg(self.dir.path());
-        command
-    }
-
-    fn restore(&self, from: &str, flags: &[&str]) -> Result<String, String> {
-        run(self.command(&[&["restore", "--from", from], flags].concat()))
-    }
-
-    /// A port of an adapter that no test starts.
-    fn archiver_metrics(&self) -> SocketAddr {
-        SocketAddr::from(([127, 0, 0, 1], self.cluster().adapter_port(9, 0)))
-    }
-
-    fn archiver(&self) -> Process {
-        let (to, listen) = (self.path("archive"), format!("--metrics-listen={}", self.archiver_metrics()));
-        let command = self.command(&["archive", "run", "--to", &to, "--every=100ms", "--verify-every=0s", &listen]);
-        Process::spawn(command, Path::new(&self.path("archiver.log"))).unwrap()
-    }
-
-    /// Waits until a restore from the archive has this number of keys.
-    async fn archived(&self, keys: usize, flags: &[&str]) {
-        let flags = [&["--file=unused", "--dry-run"], flags].concat();
-        let has_keys = |printed: String| printed.contains(&format!(" {keys} keys"));
-        let what = format!("the archive has {keys} keys");
-        wait_until(&what, async || self.restore(&self.path("archive"), &flags).is_ok_and(has_keys)).await;
-    }
-
-    fn timelines(&self) -> Vec<String> {
-        let entries = std::fs::read_dir(self.path("archive")).unwrap();
-        entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
-    }
-
-    async fn wait_refuses(&self, value: u8) {
-        let line = format!("\narchive_refuses_journal {value}\n");
-        let metrics = async || get(self.archiver_metrics(), "/metrics", TIMEOUT).await;
-        wait_until(&line, async || metrics().await.is_ok_and(|page| page.body.contains(&line))).await;
-    }
+fn run_restore(deployment: &Deployment, from: &str, flags: &[&str]) -> Result<String, String> {
+    run(deployment.tool("etcd-adapter", &["restore", "--from", from, "--work-dir", &deployment.path("")]).args(flags))
 }
 
-/// Waits until linearizable reads find the keys `present`, and not the keys `absent`.
-async fn serves(adapter: &Adapter, present: &[&str], absent: &[&str]) {
-    for (key, expected) in present.iter().map(|key| (key, true)).chain(absent.iter().map(|key| (key, false))) {
-        let what = format!("{} has {key}: {expected}", adapter.name());
-        wait_until(&what, async || Client::of(adapter).get(key).await.is_ok_and(|it| it.is_some() == expected)).await;
-    }
+fn start_archiver(deployment: &Deployment) -> Running {
+    deployment.archiver(&["--every=100ms", "--verify-every=0s"]).unwrap()
 }
 
-fn url(adapter: &Adapter) -> String {
-    format!("http://{}", adapter.endpoint())
+/// Waits until a restore from the archive has this number of keys.
+async fn archived(deployment: &Deployment, keys: usize, flags: &[&str]) {
+    let flags = [&["--file=unused", "--dry-run"], flags].concat();
+    let has_keys = |printed: String| printed.contains(&format!(" {keys} keys"));
+    let what = format!("the archive has {keys} keys");
+    wait_until(&what, async || run_restore(deployment, &deployment.archive(), &flags).is_ok_and(has_keys)).await;
+}
+
+fn timelines(deployment: &Deployment) -> Vec<String> {
+    let entries = std::fs::read_dir(deployment.archive()).unwrap();
+    entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
 }
 
 fn command(args: &[&str]) -> Command {
     let mut command = Command::new(sibling_program("etcd-adapter").unwrap());
     command.args(args);
     command
-}
-
-/// Runs a command to its end. Returns its output, as `Err` if it failed.
-fn run(mut command: Command) -> Result<String, String> {
-    let output = command.output().unwrap();
-    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-    if output.status.success() { Ok(text) } else { Err(text) }
 }

@@ -1,18 +1,17 @@
 //! Two adapters on one journal: each serves the writes that the other has acknowledged.
 
 use bytes::Bytes;
+use local_cluster::{Client, Deployment};
 use proto::etcd::compare::{CompareTarget, TargetUnion};
 use proto::etcd::request_op::Request;
 use proto::etcd::{Compare, PutRequest, RequestOp, TxnRequest};
-
-use crate::support::{Client, Deployment};
 
 /// How often each client writes.
 const ROUNDS: u64 = 50;
 
 #[tokio::test]
 async fn a_linearizable_read_sees_writes_of_the_other_adapter() {
-    let deployment = Deployment::on_a_journal(2).await;
+    let deployment = Deployment::separate(2).start().await.unwrap();
     let mut readers = tokio::task::JoinSet::new();
     for number in 0..8 {
         let (mut one, mut other) = (deployment.client(number % 2), deployment.client((number + 1) % 2));
@@ -28,12 +27,12 @@ async fn a_linearizable_read_sees_writes_of_the_other_adapter() {
         });
     }
     readers.join_all().await;
-    deployment.stop().await;
+    deployment.stop().await.unwrap();
 }
 
 #[tokio::test]
 async fn concurrent_compare_and_swap_loses_no_increment() {
-    let deployment = Deployment::on_a_journal(2).await;
+    let deployment = Deployment::separate(2).start().await.unwrap();
     deployment.client(0).put("counter", "0").await.unwrap();
     let mut counters = tokio::task::JoinSet::new();
     for number in 0..8 {
@@ -57,7 +56,7 @@ async fn concurrent_compare_and_swap_loses_no_increment() {
     // An increment fails only if another one succeeds meanwhile.
     assert!(succeeded >= ROUNDS, "too few increments: {succeeded}");
     println!("    {succeeded} increments");
-    deployment.stop().await;
+    deployment.stop().await.unwrap();
 }
 
 /// Increments the counter, unless another client changes it between this function's read and write. Returns whether the

@@ -1,152 +1,41 @@
 //! Helpers for the tests of adapters.
 
 use std::io::{BufRead, BufReader};
-use std::path::{Path, PathBuf};
+use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
-use bytes::Bytes;
-use local_cluster::{Adapter, AdapterOptions, CertificateFiles, Cluster, Options, Ports, get};
-use proto::etcd::kv_client::KvClient;
-use proto::etcd::{PutRequest, RangeRequest};
+use local_cluster::{Adapter, CertificateFiles, Deployment, Node, get, peer};
 use tokio::time::{Instant, sleep};
-use tonic::Status;
-use tonic::transport::Channel;
 
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Adapters, and the cluster of their journal if they have one.
-pub struct Deployment {
-    pub adapters: Vec<Adapter>,
-    pub cluster: Option<Cluster>,
-    _ports: Option<Ports>,
-    dir: tempfile::TempDir,
-}
-
-impl Deployment {
-    /// One adapter with `--ephemeral`, which keeps all data in its own process.
-    pub async fn ephemeral() -> Deployment {
-        Deployment::ephemeral_with(|_| Vec::new()).await
-    }
-
-    /// Like `ephemeral`, with more flags. `flags` receives the adapter's client port.
-    pub async fn ephemeral_with(flags: impl Fn(u16) -> Vec<String>) -> Deployment {
-        let ports = Ports::claim().unwrap();
-        let dir = tempfile::tempdir().unwrap();
-        let port = ports.of(0, 0);
-        let adapters = vec![start(&dir, 0, port, Vec::new(), flags(port))];
-        adapters[0].wait_ready(TIMEOUT).await.unwrap();
-        Deployment { adapters, cluster: None, _ports: Some(ports), dir }
-    }
-
-    /// Starts three journal nodes and the given number of adapters.
-    pub async fn on_a_journal(adapters: usize) -> Deployment {
-        Deployment::on(Options::default(), adapters, |_| Vec::new()).await
-    }
-
-    /// Like `on_a_journal`, with these options for the cluster, and more flags for the adapters.
-    pub async fn on(options: Options, adapters: usize, flags: impl Fn(&Cluster) -> Vec<String>) -> Deployment {
-        Deployment::on_each(options, adapters, |cluster, _, _| flags(cluster)).await
-    }
-
-    /// Like `on`, with separate flags for each adapter. `flags` receives the adapter's name and client port. The next
-    /// two ports are the adapter's peer port and metrics port.
-    pub async fn on_each(
-        options: Options,
-        adapters: usize,
-        flags: impl Fn(&Cluster, &str, u16) -> Vec<String>,
-    ) -> Deployment {
-        let cluster = Cluster::start(options).await.unwrap();
-        // Without adapters the cluster stays empty, so that the test can import or restore into it.
-        if adapters > 0 {
-            cluster.create_adapters_journal().await.unwrap();
-        }
-        let dir = tempfile::tempdir().unwrap();
-        let adapters: Vec<_> = (0..adapters)
-            .map(|number| {
-                let port = cluster.adapter_port(number, 0);
-                let adapter = start(&dir, number, port, cluster.endpoints(), flags(&cluster, &name_of(number), port));
-                cluster.admit(number, &adapter);
-                adapter
-            })
-            .collect();
-        for adapter in &adapters {
-            adapter.wait_ready(TIMEOUT).await.unwrap();
-        }
-        Deployment { adapters, cluster: Some(cluster), _ports: None, dir }
-    }
-
-    /// Starts one more adapter on the same cluster. It gets `flags`, but not the flags that the other adapters were
-    /// given. Does not wait until the adapter is ready.
-    pub fn another(&self, flags: Vec<String>) -> Adapter {
-        let cluster = self.cluster.as_ref().unwrap();
-        let number = self.adapters.len();
-        start(&self.dir, number, cluster.adapter_port(number, 0), cluster.endpoints(), flags)
-    }
-
-    pub fn client(&self, number: usize) -> Client {
-        Client::of(&self.adapters[number])
-    }
-
-    /// Stops everything cleanly. Fails if a process has to be killed.
-    pub async fn stop(self) {
-        for adapter in &self.adapters {
-            if adapter.runs() {
-                assert!(!adapter.stop(Duration::from_secs(15)).await, "{} had to be killed", adapter.name());
-                let end = adapter.end().unwrap();
-                assert!(end.success(), "{}: {end}; {}", adapter.name(), adapter.log_end());
-            }
-        }
-        if let Some(cluster) = self.cluster {
-            let killed = cluster.stop().await;
-            assert!(killed.is_empty(), "had to be killed: {killed:?}");
-        }
-    }
-}
-
-fn name_of(number: usize) -> String {
-    format!("a{}", number + 1)
-}
-
-fn start(dir: &tempfile::TempDir, number: usize, client: u16, journal: Vec<String>, flags: Vec<String>) -> Adapter {
-    let name = name_of(number);
-    let adapter = Adapter::prepare(AdapterOptions {
-        home: dir.path().join(&name),
-        name,
-        store: None,
-        client_port: client,
-        journal,
-        program: None,
-        flags,
-    });
-    let adapter = adapter.unwrap();
-    adapter.start().unwrap();
-    adapter
-}
-
-/// The flags of an adapter that requires client certificates, and presents the certificate in `files`.
-pub fn with_certificate_auth(port: u16, files: &CertificateFiles) -> Vec<String> {
-    vec![
-        format!("--listen-client-urls=https://127.0.0.1:{port}"),
-        format!("--advertise-client-urls=https://127.0.0.1:{port}"),
+/// Makes an adapter require certificates of its clients, and present the certificate in `files`.
+pub fn require_certificates(adapter: &Adapter, files: &CertificateFiles) {
+    adapter.set_flags([
+        format!("--listen-client-urls=https://{}", adapter.endpoint()),
+        format!("--advertise-client-urls=https://{}", adapter.endpoint()),
         format!("--cert-file={}", files.cert.display()),
         format!("--key-file={}", files.key.display()),
         format!("--trusted-ca-file={}", files.ca.display()),
         "--client-cert-auth".into(),
-    ]
+    ]);
+}
+
+/// The value of a metric on the page at this address, if it can be read.
+pub async fn metric_at(address: SocketAddr, metric: &str) -> Option<u64> {
+    let page = get(address, "/metrics", TIMEOUT).await.ok()?;
+    page.body.lines().find_map(|line| line.strip_prefix(metric)?.strip_prefix(' ')?.parse().ok())
 }
 
 /// The value of an adapter's metric, or 0 if the metric cannot be read.
 pub async fn metric_value(adapter: &Adapter, metric: &str) -> u64 {
-    let Ok(page) = get(adapter.metrics_endpoint(), "/metrics", TIMEOUT).await else { return 0 };
-    let line = page.body.lines().find_map(|line| line.strip_prefix(metric)?.strip_prefix(' '));
-    line.and_then(|value| value.parse().ok()).unwrap_or_default()
+    metric_at(adapter.metrics_endpoint(), metric).await.unwrap_or_default()
 }
 
-/// Kills the adapter process, but not its supervisor.
-pub fn kill_child(adapter: &Adapter) {
-    let child = adapter.child().expect("the adapter process is running");
-    assert!(Command::new("kill").args(["-9", &child.to_string()]).status().unwrap().success());
+pub async fn wait_archiver_metric(deployment: &Deployment, metric: &str, holds: impl Fn(u64) -> bool) {
+    wait_until(metric, async || metric_at(deployment.archiver_metrics(), metric).await.is_some_and(&holds)).await;
 }
 
 /// Returns once the condition holds.
@@ -158,33 +47,42 @@ pub async fn wait_until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     }
 }
 
-/// A client that reconnects when necessary, and repeats no request.
-#[derive(Clone)]
-pub struct Client {
-    pub channel: Channel,
-    pub kv: KvClient<Channel>,
+/// Puts a key through an adapter, which may be restarting. Returns the revision.
+pub async fn put(adapter: &Adapter, key: &str) -> i64 {
+    let mut revision = None;
+    wait_until(&format!("{key} is put"), async || {
+        revision = adapter.client().put(key, "x").await.ok();
+        revision.is_some()
+    })
+    .await;
+    revision.unwrap()
 }
 
-impl Client {
-    pub fn of(adapter: &Adapter) -> Client {
-        let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{}", adapter.endpoint())).unwrap();
-        let channel = endpoint.tcp_nodelay(true).connect_lazy();
-        Client { kv: KvClient::new(channel.clone()), channel }
+/// Waits until linearizable reads find the keys `present`, and not the keys `absent`.
+pub async fn serves(adapter: &Adapter, present: &[&str], absent: &[&str]) {
+    for (key, expected) in present.iter().map(|key| (key, true)).chain(absent.iter().map(|key| (key, false))) {
+        let what = format!("{} has {key}: {expected}", adapter.name());
+        wait_until(&what, async || adapter.client().get(key).await.is_ok_and(|it| it.is_some() == expected)).await;
     }
+}
 
-    /// Writes a value, and returns its revision.
-    pub async fn put(&mut self, key: &str, value: impl Into<Bytes>) -> Result<i64, Status> {
-        let request = PutRequest { key: Bytes::from(key.to_owned()), value: value.into(), ..Default::default() };
-        let response = self.kv.put(request).await?.into_inner();
-        Ok(response.header.unwrap().revision)
+/// Kills these nodes at the same moment, and starts each again after `change`.
+pub fn restart_nodes(nodes: &[Node], change: impl Fn(&Node)) {
+    nodes.iter().for_each(Node::kill9);
+    for node in nodes {
+        change(node);
+        node.start().unwrap();
     }
+}
 
-    /// Linearizable read. Returns the value and its mod revision.
-    pub async fn get(&mut self, key: &str) -> Result<Option<(Bytes, i64)>, Status> {
-        let request = RangeRequest { key: Bytes::from(key.to_owned()), ..Default::default() };
-        let response = self.kv.range(request).await?.into_inner();
-        Ok(response.kvs.into_iter().next().map(|kv| (kv.value, kv.mod_revision)))
-    }
+pub fn lose_disks(nodes: &[Node]) {
+    restart_nodes(nodes, |node| node.wipe().unwrap());
+}
+
+/// Starts new, empty nodes at the old addresses, and waits until they are ready.
+pub async fn lose_all_nodes(deployment: &Deployment) {
+    lose_disks(deployment.cluster().nodes());
+    deployment.cluster().wait_ready().await.unwrap();
 }
 
 /// etcd's command-line client, with the endpoints of adapters.
@@ -204,12 +102,7 @@ impl Etcdctl {
 
     /// Like `of`, for any server at these endpoints.
     pub fn at(endpoints: String) -> Option<Etcdctl> {
-        let repository = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-        let Some(program) = local_cluster::etcd::etcdctl(repository).unwrap() else {
-            local_cluster::skipped("etcdctl cannot be built");
-            return None;
-        };
-        Some(Etcdctl { program, endpoints, certificate_files: None })
+        Some(Etcdctl { program: peer("etcdctl")?, endpoints, certificate_files: None })
     }
 
     /// A copy of this client that presents a client certificate.
@@ -223,7 +116,8 @@ impl Etcdctl {
 
     pub fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(&self.program);
-        command.args(["--endpoints", &self.endpoints, "--command-timeout", "10s"]);
+        // etcdctl allows 2 s for its connection and login, which a busy machine exceeds.
+        command.args(["--endpoints", &self.endpoints, "--command-timeout", "10s", "--dial-timeout", "10s"]);
         if let Some(CertificateFiles { ca, cert, key }) = &self.certificate_files {
             command.arg("--cacert").arg(ca).arg("--cert").arg(cert).arg("--key").arg(key);
         }

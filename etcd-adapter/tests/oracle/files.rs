@@ -3,17 +3,15 @@
 
 use std::collections::BTreeMap;
 use std::io::{Cursor, Read, Seek};
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::Duration;
+use std::path::Path;
+use std::process::{Command, Stdio};
 
 use bytes::Bytes;
 use etcd_file::{Reader, Tail, Unreadable};
-use etcd_replica::config::Config;
-use etcd_server::adapter::Adapter;
 use etcd_state::command::{self, EntryBody, Hello};
 use etcd_state::mvcc::{At, HashKv, Restore, Row, State, ValueLost, Values, apply};
-use hyper_util::rt::TokioIo;
+use local_cluster::members::{Member, Program, Stock, stock};
+use local_cluster::{Channel, Deployment, Server, peer};
 use proto::Position;
 use proto::authpb::Permission;
 use proto::etcd::auth_client::AuthClient;
@@ -23,55 +21,31 @@ use proto::etcd::maintenance_client::MaintenanceClient;
 use proto::etcd::request_op::Request;
 use proto::etcd::*;
 use proto::mvccpb::KeyValue;
-use tokio::net::UnixStream;
-use tonic::transport::{Channel, Endpoint, Uri};
 
-use crate::{peer, skipped};
-
-/// A single-member etcd. It listens on Unix sockets in its directory, so its addresses cannot collide with other
-/// programs'.
-struct Etcd {
-    process: Child,
-    channel: Channel,
+/// One member of stock etcd, which is not started yet.
+pub async fn prepare_etcd(stock: &Stock) -> Deployment {
+    Deployment::members(1).stock(stock.clone()).prepare().await.unwrap()
 }
 
-impl Etcd {
-    async fn start(dir: &Path, flags: &[&str]) -> Etcd {
-        let client = format!("unix://{}/client", dir.display());
-        let mut command = Command::new(peer("etcd").unwrap());
-        command.args(["--name", "m", "--log-level", "error", "--data-dir"]).arg(dir.join("data")).args(flags);
-        command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
-        command.args(["--listen-peer-urls", &peer_url(dir), "--initial-advertise-peer-urls", &peer_url(dir)]);
-        let process = command.args(["--initial-cluster", &format!("m={}", peer_url(dir))]).spawn().unwrap();
-        let socket = dir.join("client");
-        let connect = move |_: Uri| {
-            let socket = socket.clone();
-            async { UnixStream::connect(socket).await.map(TokioIo::new) }
-        };
-        let channel = Endpoint::from_static("http://etcd").connect_with_connector_lazy(tower::service_fn(connect));
-        let started = async {
-            while KvClient::new(channel.clone()).range(key("")).await.is_err() {
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
-        };
-        tokio::time::timeout(Duration::from_secs(30), started).await.expect("etcd answers");
-        Etcd { process, channel }
-    }
-
-    fn kill(self) {
-        drop(self);
-    }
+/// Starts such a member, and returns a channel to it.
+pub async fn start_etcd(member: &Member) -> Channel {
+    member.replace(Program::Stock).await.unwrap();
+    member.channel()
 }
 
-impl Drop for Etcd {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-    }
+/// Saves a snapshot of this server in its directory, and returns the file's path.
+pub fn save(server: &Server) -> String {
+    let (etcdctl, file) = (peer("etcdctl").unwrap(), server.home().join("saved.db").display().to_string());
+    run(&etcdctl, &["--endpoints", &server.client_url(), "--dial-timeout=60s", "snapshot", "save", &file]);
+    file
 }
 
-fn peer_url(dir: &Path) -> String {
-    format!("unix://{}/peer", dir.display())
+/// Makes a member's data directory from a snapshot, with the `etcdutl` of the member's release.
+pub fn restore(file: &str, member: &Member, flags: &[&str]) {
+    let (data, url) = (member.data_dir().display().to_string(), member.peer_url());
+    let cluster = format!("--initial-cluster={}={url}", member.name());
+    let args = ["snapshot", "restore", file, "--data-dir", &data, "--name", member.name(), &cluster];
+    run(&member.bin().join("etcdutl"), &[&args[..], &["--initial-advertise-peer-urls", &url], flags].concat());
 }
 
 fn key(key: &str) -> RangeRequest {
@@ -154,19 +128,15 @@ pub async fn hashes_and_leases(channel: &Channel) -> (BTreeMap<i64, u32>, BTreeM
     (hashes, leases)
 }
 
-pub fn run(program: &Path, args: &[&str]) -> String {
+fn run(program: &Path, args: &[&str]) -> String {
     let output = Command::new(program).args(args).stderr(Stdio::inherit()).output().unwrap();
     assert!(output.status.success(), "{} {args:?}", program.display());
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// The paths of `etcdctl` and `etcdutl`. Prints the reason and returns `None` if they cannot be built.
-fn programs() -> Option<(PathBuf, PathBuf)> {
-    let programs = peer("etcd").and(peer("etcdctl")).zip(peer("etcdutl"));
-    if programs.is_none() {
-        skipped("there is no etcd to compare with");
-    }
-    programs
+/// Stock etcd of this version. Reports a skipped test and returns `None` if it or `etcdctl` cannot be built.
+pub fn programs(version: &str) -> Option<Stock> {
+    peer("etcdctl").and(stock(version))
 }
 
 /// Writes the history of [`write`], compacts it, and adds users. Returns the last revision.
@@ -188,69 +158,54 @@ pub async fn content(channel: &Channel) -> (Vec<KeyValue>, Vec<String>, Vec<Perm
     (kvs, user.roles, role.perm)
 }
 
-/// Saves a snapshot, restores it to `dir` with `etcdutl`, and starts an etcd there. `version` is the storage version
-/// that the snapshot must have.
-async fn restored(programs: &(PathBuf, PathBuf), endpoint: String, latest: i64, version: &str, dir: &Path) -> Etcd {
-    let (etcdctl, etcdutl) = programs.clone();
-    let [saved, data] = ["saved", "data"].map(|name| dir.join(name).to_str().unwrap().to_owned());
-    let file = saved.clone();
-    // Wait for `etcdctl` on another thread, because the adapter that must answer it may run on this thread.
-    let saving = move || run(&etcdctl, &["--endpoints", &endpoint, "snapshot", "save", &file]);
-    tokio::task::spawn_blocking(saving).await.unwrap();
+/// Saves a snapshot, restores it with `etcdutl`, and starts an etcd on it. `version` is the storage version that the
+/// snapshot must have.
+async fn restored(stock: &Stock, from: &Server, latest: i64, version: &str) -> (Deployment, Channel) {
+    let (saved, etcd) = (save(from), prepare_etcd(stock).await);
     // `snapshot status` also checks the order and the references of all pages in the database file.
-    let status = run(&etcdutl, &["snapshot", "status", &saved, "-w", "json"]);
+    let status = run(&stock.etcdutl, &["snapshot", "status", &saved, "-w", "json"]);
     let status: serde_json::Value = serde_json::from_str(&status).unwrap();
     assert_eq!((&status["revision"], &status["version"]), (&latest.into(), &version.into()));
-    let url = peer_url(dir);
-    let cluster = format!("m={url}");
-    let args = ["snapshot", "restore", &saved, "--data-dir", &data, "--name", "m"];
-    run(&etcdutl, &[&args[..], &["--initial-cluster", &cluster, "--initial-advertise-peer-urls", &url]].concat());
-    Etcd::start(dir, &[]).await
+    restore(&saved, &etcd[0], &[]);
+    let channel = start_etcd(&etcd[0]).await;
+    (etcd, channel)
 }
 
 #[tokio::test]
 async fn mt_10_a_real_etcd_continues_from_an_adapters_snapshot() {
-    let Some(programs) = programs() else { return };
-    let listen = "http://127.0.0.1:0";
-    let args = ["etcd-adapter", "--ephemeral", "--listen-client-urls", listen, "--advertise-client-urls", listen];
-    let adapter = Adapter::start(Config::load(args, BTreeMap::new()).unwrap()).await.unwrap();
-    let address = adapter.addresses[0].to_string();
-    let channel = Endpoint::from_shared(format!("http://{address}")).unwrap().connect_lazy();
+    let Some(stock) = programs("3.7") else { return };
+    let adapter = Deployment::ephemeral().start().await.unwrap();
+    let channel = adapter[0].channel();
     let latest = write_all(&channel).await;
     let before = (hashes_and_leases(&channel).await, content(&channel).await);
-    let [dir, own, theirs] = [(); 3].map(|()| tempfile::tempdir().unwrap());
-    let etcd = restored(&programs, address, latest, "3.6.0", dir.path()).await;
-    assert_eq!((hashes_and_leases(&etcd.channel).await, content(&etcd.channel).await), before);
+    let (etcd, channel) = restored(&stock, &adapter[0], latest, "3.6.0").await;
+    assert_eq!((hashes_and_leases(&channel).await, content(&channel).await), before);
 
     // A snapshot of an etcd with the same history must restore to the same content.
-    let source = Etcd::start(own.path(), &[]).await;
-    assert_eq!(write_all(&source.channel).await, latest);
-    let endpoint = format!("unix://{}/client", own.path().display());
-    let reference = restored(&programs, endpoint, latest, "3.7.0", theirs.path()).await;
-    assert_eq!((hashes_and_leases(&reference.channel).await, content(&reference.channel).await), before);
-    source.kill();
-    reference.kill();
+    let source = prepare_etcd(&stock).await;
+    assert_eq!(write_all(&start_etcd(&source[0]).await).await, latest);
+    let (_reference, reference) = restored(&stock, &source[0], latest, "3.7.0").await;
+    assert_eq!((hashes_and_leases(&reference).await, content(&reference).await), before);
 
     // The etcd that started from the adapter's snapshot must also be able to modify all pages of that database.
     for number in 0..100 {
-        put(&etcd.channel, format!("/k/{number}"), vec![1; 500], 0).await;
+        put(&channel, format!("/k/{number}"), vec![1; 500], 0).await;
     }
-    let deleted = delete(&etcd.channel, "/k", "/l").await;
+    let deleted = delete(&channel, "/k", "/l").await;
     assert_eq!(deleted, latest + 101);
-    compact(&etcd.channel, deleted).await;
+    compact(&channel, deleted).await;
 
-    let mut auth = AuthClient::new(etcd.channel.clone());
+    let mut auth = AuthClient::new(channel.clone());
     auth.auth_enable(AuthEnableRequest {}).await.unwrap();
     let login = AuthenticateRequest { name: "alice".into(), password: "secret".into() };
     let token = auth.authenticate(login).await.unwrap().into_inner().token;
     for (path, permitted) in [("k/1", true), ("after", false)] {
         let mut request = tonic::Request::new(key(path));
         request.metadata_mut().insert("token", token.parse().unwrap());
-        assert_eq!(KvClient::new(etcd.channel.clone()).range(request).await.is_ok(), permitted, "{path}");
+        assert_eq!(KvClient::new(channel.clone()).range(request).await.is_ok(), permitted, "{path}");
     }
-    etcd.kill();
-    run(&programs.1, &["snapshot", "status", dir.path().join("data/member/snap/db").to_str().unwrap()]);
-    adapter.shutdown().await;
+    etcd[0].kill9();
+    run(&stock.etcdutl, &["snapshot", "status", etcd[0].data_dir().join("member/snap/db").to_str().unwrap()]);
 }
 
 /// The state in a database, and its rows.
@@ -323,21 +278,19 @@ impl Content {
 
 #[tokio::test]
 async fn mt_11_what_etcd_saved_is_read_with_the_same_hashes() {
-    let Some((etcdctl, etcdutl)) = programs() else { return };
-    let dir = tempfile::tempdir().unwrap();
-    let etcd = Etcd::start(dir.path(), &[]).await;
-    write(&etcd.channel).await;
-    compact(&etcd.channel, 500).await;
-    add_users(&etcd.channel).await;
-    let deleted = delete(&etcd.channel, "/k/3", "/k/4").await;
-    let reported = hashes_and_leases(&etcd.channel).await;
-    let file = dir.path().join("saved");
-    let endpoint = format!("unix://{}/client", dir.path().display());
-    run(&etcdctl, &["--endpoints", &endpoint, "snapshot", "save", file.to_str().unwrap()]);
-    let in_use = Reader::open(&dir.path().join("data/member/snap/db"));
+    let Some(stock) = programs("3.7") else { return };
+    let etcd = prepare_etcd(&stock).await;
+    let channel = start_etcd(&etcd[0]).await;
+    write(&channel).await;
+    compact(&channel, 500).await;
+    add_users(&channel).await;
+    let deleted = delete(&channel, "/k/3", "/k/4").await;
+    let reported = hashes_and_leases(&channel).await;
+    let file = save(&etcd[0]);
+    let in_use = Reader::open(&etcd[0].data_dir().join("member/snap/db"));
     assert!(matches!(in_use, Err(Unreadable::InUse)), "the database of a running etcd must be refused");
-    etcd.kill();
-    let saved = Content::read(&mut Reader::open(&file).unwrap());
+    etcd[0].wipe().unwrap();
+    let saved = Content::read(&mut Reader::open(Path::new(&file)).unwrap());
     saved.check(&reported);
     let auth = saved.state.auth();
     let users: Vec<_> = auth.users().iter().map(|(name, user)| (&name[..], user.roles.first().unwrap())).collect();
@@ -347,10 +300,8 @@ async fn mt_11_what_etcd_saved_is_read_with_the_same_hashes() {
 
     // `etcdutl` can raise the revision during a restore. It does so by writing a scheduled compaction and a row with an
     // empty key into the database.
-    let raised = dir.path().join("raised");
-    let args = ["snapshot", "restore", file.to_str().unwrap(), "--data-dir", raised.to_str().unwrap()];
-    run(&etcdutl, &[&args[..], &["--bump-revision", "1000", "--mark-compacted"]].concat());
-    let raised = Content::read(&mut Reader::open(&raised.join("member/snap/db")).unwrap());
+    restore(&file, &etcd[0], &["--bump-revision", "1000", "--mark-compacted"]);
+    let raised = Content::read(&mut Reader::open(&etcd[0].data_dir().join("member/snap/db")).unwrap());
     let state = &raised.state;
     assert_eq!((state.revision(), state.compact_revision()), (deleted + 1000, deleted + 1000));
     assert_eq!((state.index().live(), raised.rows.0.len()), (saved.state.index().live() + 1, saved.rows.0.len() + 1));
@@ -360,15 +311,13 @@ async fn mt_11_what_etcd_saved_is_read_with_the_same_hashes() {
 /// write-ahead log.
 #[tokio::test]
 async fn the_log_of_a_killed_etcd_has_what_its_database_lacks() {
-    if programs().is_none() {
-        return;
-    }
-    let dir = tempfile::tempdir().unwrap();
-    let rare_commits = ["--backend-batch-interval", "1h", "--backend-batch-limit", "1000000"];
-    let etcd = Etcd::start(dir.path(), &rare_commits).await;
-    write(&etcd.channel).await;
-    etcd.kill();
-    let member = dir.path().join("data/member");
+    let Some(stock) = programs("3.7") else { return };
+    let etcd = prepare_etcd(&stock).await;
+    let rare_commits = ["--backend-batch-interval=1h", "--backend-batch-limit=1000000"];
+    etcd[0].set_flags(rare_commits);
+    write(&start_etcd(&etcd[0]).await).await;
+    etcd[0].kill9();
+    let member = etcd[0].data_dir().join("member");
     let mut database = Reader::open(&member.join("snap/db")).unwrap();
     let mut tail = Tail::open(&member.join("wal"), &database).unwrap();
     let mut content = Content::read(&mut database);
@@ -376,9 +325,7 @@ async fn the_log_of_a_killed_etcd_has_what_its_database_lacks() {
     // puts, are only in the log.
     assert!(content.follow(&mut tail) > 600);
     drop(database);
-    let etcd = Etcd::start(dir.path(), &[]).await;
-    content.check(&hashes_and_leases(&etcd.channel).await);
-    etcd.kill();
+    content.check(&hashes_and_leases(&start_etcd(&etcd[0]).await).await);
 }
 
 /// What an etcd reported: its compact revision, and pairs of a revision and the `HashKV` at that revision. The last

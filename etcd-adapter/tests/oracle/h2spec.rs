@@ -5,8 +5,7 @@ use std::process::{Command, Stdio};
 
 use etcd_replica::config::Config;
 use etcd_server::adapter::Adapter;
-
-use crate::{peer, skipped};
+use local_cluster::peer;
 
 /// The h2spec tests that may fail. Each is given by its section and the beginning of its description.
 const ACCEPTED: &[(&str, &str)] = &[
@@ -46,7 +45,7 @@ fn failed(report: &str) -> BTreeSet<(String, String)> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn h2spec_finds_no_failure_that_is_not_accepted() {
-    let Some(program) = peer("h2spec") else { return skipped("there is no h2spec") };
+    let Some(program) = peer("h2spec") else { return };
     let urls = ["--listen-client-urls=http://127.0.0.1:0", "--advertise-client-urls=http://127.0.0.1:0"];
     // Set a limit, because h2spec opens as many streams as the server allows.
     let args = ["etcd-adapter", "--ephemeral", "--max-concurrent-streams=100"].into_iter().chain(urls);

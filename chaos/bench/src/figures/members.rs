@@ -1,12 +1,11 @@
 //! Benchmarks of the program `etcd`: the pause of the switch, puts against stock etcd, and the cost of an idle member.
 //! Unlike the adapters of the other benchmarks, members keep their stores on the disk.
 
-use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use local_cluster::members::{Engine, Member, MemberOptions, Members, Program, Stock};
-use local_cluster::{etcd, procfs};
+use local_cluster::members::{Engine, Member, Program, Stock};
+use local_cluster::{Deployment, Setup, build_peer, procfs};
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::request_op::Request;
 use proto::etcd::{PutRequest, RequestOp, TxnRequest};
@@ -48,21 +47,19 @@ pub async fn measure(plan: &Plan, table: &mut Table) {
     }
 }
 
-fn three(plan: &Plan, dir: &Path) -> anyhow::Result<MemberOptions> {
+fn three(plan: &Plan) -> anyhow::Result<Setup> {
     let stock = Stock::build(&plan.repository, "3.7")?.context("etcd could not be built here")?;
-    let flags = vec!["--quota-backend-bytes=8589934592".into()];
-    Ok(MemberOptions { count: 3, stock: Some(stock), flags, parent: Some(dir.to_owned()), ..Default::default() })
+    Ok(Deployment::members(3).below(&plan.dir).stock(stock).flags(["--quota-backend-bytes=8589934592"]))
 }
 
 async fn switch(plan: &Plan, names: [String; 2], bytes: f64, target: f64, table: &mut Table) -> anyhow::Result<()> {
     print_step(format!("three members of etcd with {:.0} MB switch to the journal", bytes / 1e6));
-    let dir = plan.fresh("members")?;
-    let members = Members::start(three(plan, dir.path())?, Program::Stock).await?;
+    let members = three(plan)?.start_as(Program::Stock).await?;
     let (keys, bytes) = fill(&members[0], bytes).await?;
     members.set_variable("ETCD_SWITCH_AFTER", "5s");
     members.set_variable("ETCD_SWITCH_PAUSE_MAX", &format!("{}s", SWITCH_MAX.as_secs()));
     members.replace_all(Program::Ours).await?;
-    let writer = members.writer()?;
+    let writer = members.record();
     writer.wait_for_write(&members[0]).await?;
     ensure!(members[0].engine().await == Some(Engine::Etcd), "the switch began before the first write");
     let deadline = Instant::now() + SWITCH_MAX;
@@ -97,7 +94,7 @@ async fn switch(plan: &Plan, names: [String; 2], bytes: f64, target: f64, table:
 
 /// Writes keys until etcd's database has this size. Returns the number of keys, and the size.
 async fn fill(member: &Member, bytes: f64) -> anyhow::Result<(u64, f64)> {
-    let (mut kv, mut keys) = (KvClient::new(member.channel()?), 0);
+    let (mut kv, mut keys) = (KvClient::new(member.channel()), 0);
     let put = |number: u64| {
         let mut value = vec![b' '; VALUE_BYTES];
         rand::rng().fill_bytes(&mut value[..VALUE_BYTES / 2]);
@@ -126,15 +123,14 @@ fn estimate(log: &str) -> Option<f64> {
 }
 
 async fn puts(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
-    let tool = etcd::benchmark(&plan.repository)?.context("etcd's benchmark could not be built here")?;
+    let tool = build_peer(&plan.repository, "benchmark")?.context("etcd's benchmark could not be built here")?;
     let (mut ratios, mut lines) = (Vec::new(), Vec::new());
     for number in 1..=plan.pairs {
         let mut rates = Vec::new();
         for (program, who) in [(Program::Ours, "our members"), (Program::Stock, "members of etcd")] {
             print_step(format!("pair {number} of {}: etcd's benchmark on three {who}", plan.pairs));
-            let dir = plan.fresh("members")?;
-            let members = Members::start(three(plan, dir.path())?, program).await?;
-            let rate = adapters::tool_puts(plan, &tool, &members.endpoints(), CLIENTS).await?;
+            let members = three(plan)?.start_as(program).await?;
+            let rate = adapters::tool_puts(plan, &tool, &members.endpoints().join(","), CLIENTS).await?;
             lines.push(format!("{who}: {rate:.0}/s"));
             rates.push(rate);
         }
@@ -155,17 +151,16 @@ async fn puts(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
 
 async fn idle(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     print_step("one member: its first start, its memory when idle, and two restarts");
-    let dir = plan.fresh("members")?;
-    let members = Members::prepare(MemberOptions { parent: Some(dir.path().to_owned()), ..Default::default() })?;
+    let members = Deployment::members(1).below(&plan.dir).prepare().await?;
     let (member, mut seconds, mut sizes) = (&members[0], Vec::new(), Vec::new());
     for start in 0..3 {
         let begun = Instant::now();
-        member.start(Program::Ours)?;
+        member.start()?;
         member.wait_engine(Engine::Journal).await?;
         seconds.push(begun.elapsed().as_secs_f64());
         if start == 0 {
             sleep(IDLE).await;
-            for pid in member.pid().into_iter().chain(member.children()) {
+            for pid in member.pids() {
                 // The processes run the same file, so their resident sizes would count its pages three times.
                 sizes.push(procfs::proportional_bytes(pid).context("a process has ended")? as f64 / 1e6);
             }

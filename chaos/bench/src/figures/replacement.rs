@@ -1,21 +1,14 @@
 //! How long automatic replacement takes with the default settings, and what the clients of an adapter notice. The node
 //! that fails is the leader of the adapter's journal.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
-use bytes::Bytes;
+use anyhow::ensure;
 use journal_client::Change;
 use journal_server::view::View;
-use local_cluster::{Adapter, AdapterOptions, Cluster, Options};
+use local_cluster::{Cluster, Deployment, Options, Recorder, Workload};
 use proto::NodeId;
-use proto::etcd::kv_client::KvClient;
-use proto::etcd::{PutRequest, RangeRequest};
-use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
-use tokio_util::sync::CancellationToken;
-use tonic::transport::{Channel, Endpoint};
+use tokio::time::{Instant, sleep};
 
 use super::{Comparison, Figure, Plan, Table, print_step, restart};
 
@@ -48,31 +41,19 @@ pub async fn measure(plan: &Plan, table: &mut Table) {
 
 async fn measure_case(plan: &Plan, case: &Case, table: &mut Table) -> anyhow::Result<()> {
     print_step(format!("{}, under the puts of {CLIENTS} clients", case.what));
-    let dir = plan.fresh("replacement")?;
-    let cluster =
-        Cluster::start(Options { dir: Some(dir.path().into()), extra_nodes: 1, ..Options::default() }).await?;
-    cluster.create_adapters_journal().await?;
+    let nodes = Options { extra_nodes: 1, ..Options::default() };
+    let deployment = Deployment::separate(1).below(&plan.dir).nodes(nodes).start().await?;
+    let (cluster, adapter) = (deployment.cluster(), &deployment[0]);
     if case.wiped {
         restart::fill(&cluster.journal("figures").await?, plan.restart_bytes).await?;
     } else {
-        start(&cluster, 3).await?;
+        start(cluster, 3).await?;
         let address = cluster.node(3).endpoint().to_string();
         cluster.client()?.admin().change_members(Change::AddLearner { address }).await?;
     }
-    let adapter = Adapter::prepare(AdapterOptions {
-        name: "a1".into(),
-        home: cluster.dir().join("a1"),
-        store: None,
-        client_port: cluster.adapter_port(0, 0),
-        journal: cluster.endpoints(),
-        program: None,
-        flags: Vec::new(),
-    })?;
-    adapter.start()?;
-    adapter.wait_ready(TIMEOUT).await?;
-    let kv = KvClient::new(Endpoint::from_shared(format!("http://{}", adapter.endpoint()))?.connect().await?);
-    let stop = CancellationToken::new();
-    let clients: JoinSet<_> = (0..CLIENTS).map(|client| put(kv.clone(), client, stop.clone())).collect();
+    let workload =
+        Workload { clients: CLIENTS, pause: PAUSE, timeout: TIMEOUT, value_bytes: 256, ..Workload::default() };
+    let recorder = Recorder::start(&deployment, workload);
     sleep(WARM_UP).await;
 
     let leader = cluster.leader_of(cluster.journal("kubernetes").await?.id()).await?;
@@ -80,28 +61,24 @@ async fn measure_case(plan: &Plan, case: &Case, table: &mut Table) -> anyhow::Re
     cluster.node(leader).kill9();
     let successor = if case.wiped {
         cluster.node(leader).wipe()?;
-        start(&cluster, leader).await?
+        start(cluster, leader).await?
     } else {
         NodeId(cluster.status(3).await?.node_id)
     };
-    wait_for_vote(&cluster, successor).await?;
+    wait_for_vote(cluster, successor).await?;
     let seconds = failed.elapsed().as_secs_f64();
     // The load goes on while the predecessor is removed.
     sleep(Duration::from_secs(3)).await;
-    stop.cancel();
-    let puts = timeout(TIMEOUT, clients.join_all()).await.context("a put is never acknowledged")?.concat();
-    let wait = puts.iter().map(|(_, wait)| *wait).max().context("no put was acknowledged")?;
+    recorder.wait_for_write(adapter).await?;
+    let written = recorder.end().await;
+    let (puts, wait) = (written.acknowledged(), written.longest_wait());
 
     // Read from a store that is built anew from the journal, because the old store would hide a loss in the journal.
-    ensure!(!adapter.stop(TIMEOUT).await, "the adapter did not stop");
-    std::fs::remove_dir_all(adapter.dir())?;
+    adapter.stop().await?;
+    adapter.wipe()?;
     adapter.start()?;
-    adapter.wait_ready(TIMEOUT).await?;
-    let all = RangeRequest { key: "/".into(), range_end: "0".into(), keys_only: true, ..Default::default() };
-    let kv = KvClient::new(Endpoint::from_shared(format!("http://{}", adapter.endpoint()))?.connect().await?);
-    let stored = kv.max_decoding_message_size(usize::MAX).range(all).await?.into_inner().kvs;
-    let stored: BTreeSet<Bytes> = stored.into_iter().map(|it| it.key).collect();
-    let lost = puts.iter().filter(|(key, _)| !stored.contains(key)).count();
+    adapter.wait_ready_within(TIMEOUT).await?;
+    let lost = written.lost(adapter).await?;
 
     let figures = [
         ("", "until its successor votes", "s", case.target_s, seconds),
@@ -117,7 +94,7 @@ async fn measure_case(plan: &Plan, case: &Case, table: &mut Table) -> anyhow::Re
             comparison: Comparison::AtMost,
             target,
             value: Some(value),
-            note: format!("{} puts", puts.len()),
+            note: format!("{puts} puts"),
         });
     }
     Ok(())
@@ -147,20 +124,4 @@ async fn wait_for_vote(cluster: &Cluster, id: NodeId) -> anyhow::Result<()> {
         ensure!(begun.elapsed() < TIMEOUT, "{id} does not vote: {:?}, {:?}", view.steps, view.problems);
         sleep(Duration::from_millis(200)).await;
     }
-}
-
-/// Puts new keys until `stop`, and repeats each put until it is acknowledged. Returns the keys, each with the time from
-/// its first attempt to the acknowledgement.
-async fn put(mut kv: KvClient<Channel>, client: usize, stop: CancellationToken) -> Vec<(Bytes, Duration)> {
-    let mut puts = Vec::new();
-    while !stop.is_cancelled() {
-        let (key, begun) = (Bytes::from(format!("/{client}/{}", puts.len())), Instant::now());
-        let request = PutRequest { key: key.clone(), value: vec![7; 256].into(), ..Default::default() };
-        while kv.put(request.clone()).await.is_err() {
-            sleep(PAUSE).await;
-        }
-        puts.push((key, begun.elapsed()));
-        sleep(PAUSE).await;
-    }
-    puts
 }

@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use etcd_load::Profile;
+use local_cluster::members::Stock;
+use local_cluster::{Cluster, Options, sibling_program};
 use serde_json::Value;
 use tokio::process::Command;
 
-use super::adapters::closed_loop;
+use super::adapters::{closed_loop, scene};
 use super::{Comparison, Figure, Plan, Table, median, print_step, range};
 use crate::journal::{self, Bench, ping};
-use local_cluster::etcd::{self, Etcd};
-use local_cluster::{Cluster, Options, sibling_program};
 
 pub const NAMES: [&str; 6] = [
     "append_1_p50",
@@ -40,12 +40,12 @@ struct Pair {
 }
 
 pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
-    let etcd = etcd::program(&plan.repository)?;
+    let etcd = Stock::build(&plan.repository, "3.7")?;
     let mut pairs = Vec::new();
     let mut lines = Vec::new();
     for number in 1..=plan.pairs {
         print_step(format!("pair {number} of {}: disk, ping, journal, etcd", plan.pairs));
-        pairs.push(pair(plan, etcd.as_deref(), &mut lines).await?);
+        pairs.push(pair(plan, etcd.as_ref(), &mut lines).await?);
     }
     table.appendix.push(("Every load of the pairs".into(), lines));
 
@@ -106,7 +106,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn pair(plan: &Plan, etcd: Option<&Path>, lines: &mut Vec<String>) -> anyhow::Result<Pair> {
+async fn pair(plan: &Plan, etcd: Option<&Stock>, lines: &mut Vec<String>) -> anyhow::Result<Pair> {
     let dir = plan.fresh("pair")?;
     let (warm_up, duration) = (Duration::from_secs(plan.warm_up_s), Duration::from_secs(plan.duration_s));
     let sync_us = sync_p50_us(plan, dir.path(), lines).await?;
@@ -139,11 +139,11 @@ async fn pair(plan: &Plan, etcd: Option<&Path>, lines: &mut Vec<String>) -> anyh
     let p50_ratio = appender_1.latency.p50_us as f64 / (sync_us + 2.0 * ping.p50_us as f64);
     let mut pair = Pair { p50_ratio, tail_lag_ms: tail_lag.p99_us as f64 / 1000.0, ..Pair::default() };
     let Some(etcd) = etcd else { return Ok(pair) };
-    let members = Etcd::start(etcd, &dir.path().join("etcd")).await?;
+    let members = scene::etcd(plan, etcd).await?;
     for (appenders, ours) in [(256, appenders_256), (1000, appenders_1000)] {
         let theirs = etcd_load::LoadPlan {
-            endpoints: vec![members.leader().await?],
-            server_pids: members.pids(),
+            endpoints: vec![scene::leaders_endpoint(&members).await?],
+            server_pids: scene::pids(&members).await?,
             warm_up,
             ..closed_loop(Profile::Put, appenders, 100_000, 256, plan.duration_s)
         };
@@ -153,7 +153,7 @@ async fn pair(plan: &Plan, etcd: Option<&Path>, lines: &mut Vec<String>) -> anyh
         let ratios = (ours.per_second / theirs.per_second, ours.latency.p99_us as f64 / theirs.all.p99_us as f64);
         pair.against_etcd.push((appenders as u64, ratios.0, ratios.1));
     }
-    members.stop().await;
+    members.stop().await?;
     Ok(pair)
 }
 

@@ -151,15 +151,15 @@ impl Faults<'_> {
         let adapter = &self.adapters[target];
         println!("      {}: {fault:?} for {duration:?}", adapter.name());
         let down = match fault {
-            AdapterFault::KillChild => return signal(adapter.child(), "-KILL"),
+            AdapterFault::KillChild => return signal(adapter.child("child"), "-KILL"),
             AdapterFault::FreezeChild => {
-                let child = adapter.child();
+                let child = adapter.child("child");
                 signal(child, "-STOP");
                 sleep(duration).await;
                 return signal(child, "-CONT");
             }
             AdapterFault::Stop => {
-                assert!(!adapter.stop(TIMEOUT).await, "{} had to be killed", adapter.name());
+                adapter.stop().await.unwrap();
                 std::slice::from_ref(adapter)
             }
             AdapterFault::Kill | AdapterFault::KillAndLoseStore => std::slice::from_ref(adapter),
@@ -169,7 +169,7 @@ impl Faults<'_> {
         sleep(duration).await;
         for adapter in down {
             if matches!(fault, AdapterFault::KillAndLoseStore | AdapterFault::KillAllAndLoseStores) {
-                std::fs::remove_dir_all(adapter.dir()).unwrap();
+                std::fs::remove_dir_all(adapter.data_dir()).unwrap();
             }
             adapter.start().unwrap();
         }

@@ -3,27 +3,23 @@
 //! The simulation covers the same faults far more often. This test adds what the simulation lacks: real threads and
 //! signals, RocksDB, the supervisor, and the failover of connections to another adapter.
 //!
-//! The test proceeds in rounds, while [`clients`] run without a pause. Each round injects [`faults`] and repairs them,
-//! waits until every adapter serves again, and checks the [`history`]. `SOAK_SECONDS` sets the duration. `SOAK_SEED`
-//! repeats a sequence of faults, but not their timing.
+//! The test proceeds in rounds, while a recorder puts, reads and watches without a pause. Each round injects [`faults`]
+//! and repairs them, waits until every adapter serves again, and checks the answers so far. `SOAK_SECONDS` sets the
+//! duration. `SOAK_SEED` repeats a sequence of faults, but not their timing.
 
-mod clients;
 mod faults;
 mod healing;
-mod history;
 
-use std::path::Path;
 use std::time::Duration;
 
-use local_cluster::{Options, SlowDiskLibrary};
+use local_cluster::{Adapter, Deployment, Node, Options, Recorder, SlowDiskLibrary, Workload};
 use proto::etcd::maintenance_client::MaintenanceClient;
 use proto::etcd::{CompactionRequest, HashKvRequest};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tokio::time::Instant;
 
-use crate::support::{Deployment, TIMEOUT, wait_until};
-use clients::Clients;
+use crate::support::wait_until;
 use faults::Faults;
 
 const ADAPTERS: usize = 3;
@@ -44,12 +40,23 @@ async fn random_faults_lose_no_write_and_skip_no_event() {
     let Some(disks) = SlowDiskLibrary::preload(&mut options).unwrap() else {
         return local_cluster::skipped("there is no C compiler for the slow disk");
     };
-    let deployment = Deployment::on(options, ADAPTERS, |_| vec![ADAPTER_FLAG.into()]).await;
-    let keep_logs = KeepLogsOnPanic { deployment: &deployment, seed };
-    let cluster = deployment.cluster.as_ref().unwrap();
+    let deployment = Deployment::separate(ADAPTERS).nodes(options).flags([ADAPTER_FLAG]).start().await.unwrap();
+    let cluster = deployment.cluster();
     let journal = cluster.client().unwrap().journal(&"kubernetes".parse().unwrap()).await.unwrap().id();
-    let faults = Faults { cluster, adapters: &deployment.adapters, journal, disks };
-    let clients = Clients::start(&deployment).await;
+    let faults = Faults { cluster, adapters: &deployment, journal, disks };
+    let workload = Workload {
+        clients: 2,
+        // The load is light, so that several soaks fit on one machine.
+        pause: Duration::from_millis(120),
+        // Longer than an adapter's own request timeout, so it applies only if the adapter is frozen.
+        timeout: Duration::from_secs(10),
+        value_bytes: 2048,
+        keys: Some(50),
+        readers: deployment.to_vec(),
+        watchers: deployment.to_vec(),
+        ..Workload::default()
+    };
+    let recorder = Recorder::start(&deployment, workload);
 
     let mut random = StdRng::seed_from_u64(seed);
     let began = Instant::now();
@@ -62,18 +69,18 @@ async fn random_faults_lose_no_write_and_skip_no_event() {
         for node in cluster.nodes() {
             assert!(node.runs(), "{} exited: {:?}", node.name(), node.end());
         }
-        cluster.wait_ready().await.unwrap();
-        for adapter in &deployment.adapters {
-            adapter.wait_ready(TIMEOUT).await.unwrap();
+        deployment.wait_ready().await.unwrap();
+        for adapter in deployment.iter() {
+            recorder.wait_for_write(adapter).await.unwrap();
         }
-        let revision = clients.check().await;
+        let revision = recorder.check_so_far(&deployment).await.unwrap();
         compare_and_compact(&deployment, revision).await;
     }
 
-    println!("    {:.0?}: {rounds} rounds, {injected} faults, {}", began.elapsed(), clients.stop().await);
+    let written = recorder.check(&deployment).await.unwrap().to_string();
+    println!("    {:.0?}: {rounds} rounds, {injected} faults, {written}", began.elapsed());
     assert_no_panic(&deployment);
-    drop(keep_logs);
-    deployment.stop().await;
+    deployment.stop().await.unwrap();
 }
 
 /// Checks that all adapters hold the same versions up to `revision`, and then compacts to that revision.
@@ -105,36 +112,9 @@ async fn compare_and_compact(deployment: &Deployment, revision: i64) {
 
 /// A supervisor restarts an adapter that panics, and a node survives a panic in a call. Only the logs show these.
 fn assert_no_panic(deployment: &Deployment) {
-    for (name, log) in logs(deployment) {
-        let log = std::fs::read_to_string(log).unwrap();
-        assert_eq!(log.lines().find(|line| line.contains("panicked")), None, "in the log of {name}");
-    }
-}
-
-/// The name and the log file of every node and adapter.
-fn logs(deployment: &Deployment) -> impl Iterator<Item = (&str, std::path::PathBuf)> {
-    let nodes = deployment.cluster.iter().flat_map(|cluster| cluster.nodes()).map(|node| (node.name(), node.log()));
-    nodes.chain(deployment.adapters.iter().map(|adapter| (adapter.name(), adapter.log())))
-}
-
-/// Copies the logs out of the temporary directories if the test fails, because a failure may take hours to repeat.
-struct KeepLogsOnPanic<'a> {
-    deployment: &'a Deployment,
-    seed: u64,
-}
-
-impl Drop for KeepLogsOnPanic<'_> {
-    fn drop(&mut self) {
-        if !std::thread::panicking() {
-            return;
-        }
-        let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("soak-{}", self.seed));
-        let copied = std::fs::create_dir_all(&dir).and_then(|()| {
-            logs(self.deployment).try_for_each(|(name, log)| std::fs::copy(log, dir.join(name)).map(drop))
-        });
-        match copied {
-            Ok(()) => println!("    the logs are in {}", dir.display()),
-            Err(error) => println!("    cannot copy the logs to {}: {error}", dir.display()),
-        }
+    let nodes = deployment.cluster().nodes().iter().map(Node::log);
+    for log in nodes.chain(deployment.iter().map(Adapter::log)) {
+        let text = std::fs::read_to_string(&log).unwrap();
+        assert_eq!(text.lines().find(|line| line.contains("panicked")), None, "in {}", log.display());
     }
 }

@@ -3,7 +3,8 @@
 use std::process::Command;
 use std::time::Duration;
 
-use local_cluster::members::{Channel, Engine, Member, MemberOptions, Members, Program};
+use local_cluster::members::{Engine, Member, Program};
+use local_cluster::{Channel, Deployment};
 use proto::etcd::auth_client::AuthClient;
 use proto::etcd::cluster_client::ClusterClient;
 use proto::etcd::kv_client::KvClient;
@@ -18,20 +19,19 @@ use tokio::sync::watch;
 use tokio_stream::StreamExt;
 use tonic::{Code, Request};
 
-use super::{fill, options, switch};
+use super::{fill, setup, switch};
 
 const LEASE: i64 = 7;
 
 /// With kubeadm's TLS. The login is a signed token, because etcd keeps simple tokens only in memory.
 #[tokio::test]
 async fn a_watch_a_lease_and_a_login_live_through_both_switches() {
-    let Some(options) = options("3.6", 3) else { return };
+    let Some(setup) = setup("3.6", 3) else { return };
     let secret = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&secret, [b'x'; 32]).unwrap();
     let tokens = format!("--auth-token=jwt,sign-method=HS256,ttl=1h,priv-key={}", secret.path().display());
-    let options = MemberOptions { tls: true, flags: vec![tokens, "--bcrypt-cost=4".into()], ..options };
-    let members = Members::start(options, Program::Stock).await.unwrap();
-    let channel = members[0].channel().unwrap();
+    let members = setup.tls().flags([&tokens, "--bcrypt-cost=4"]).start_as(Program::Stock).await.unwrap();
+    let channel = members[0].channel();
     LeaseClient::new(channel.clone()).lease_grant(LeaseGrantRequest { id: LEASE, ttl: 600 }).await.unwrap();
     let put = PutRequest { key: "leased".into(), lease: LEASE, ..Default::default() };
     KvClient::new(channel.clone()).put(put).await.unwrap();
@@ -40,11 +40,11 @@ async fn a_watch_a_lease_and_a_login_live_through_both_switches() {
     let (watched, mut reached) = watch::channel(1);
     let watching = tokio::spawn(watch_all(channel, watched));
 
-    let writer = members.writer().unwrap();
+    let writer = members.record();
     for to in [Engine::Journal, Engine::Etcd] {
         switch(&members, to).await;
         writer.wait_for_write(&members[1]).await.unwrap();
-        let channel = members[1].channel().unwrap();
+        let channel = members[1].channel();
         let request = LeaseTimeToLiveRequest { id: LEASE, keys: true };
         let lease = LeaseClient::new(channel.clone()).lease_time_to_live(request).await.unwrap().into_inner();
         assert_eq!((lease.granted_ttl, lease.keys), (600, vec!["leased".into()]), "{to:?}");
@@ -58,8 +58,7 @@ async fn a_watch_a_lease_and_a_login_live_through_both_switches() {
         }
     }
     members[0].replace(Program::Stock).await.unwrap();
-    let written = writer.check(&members).await.unwrap();
-    let last = written.acknowledged.iter().map(|put| put.revision).max().unwrap();
+    let last = writer.check(&members).await.unwrap().revision();
     reached.wait_for(|revision| *revision >= last).await.expect("the watch has failed");
     watching.abort();
 }
@@ -80,7 +79,7 @@ async fn enable_auth(channel: Channel) -> String {
 }
 
 async fn member_ids(member: &Member) -> Vec<u64> {
-    let list = ClusterClient::new(member.channel().unwrap()).member_list(MemberListRequest::default()).await;
+    let list = ClusterClient::new(member.channel()).member_list(MemberListRequest::default()).await;
     let mut ids: Vec<_> = list.unwrap().into_inner().members.iter().map(|member| member.id).collect();
     ids.sort();
     ids
@@ -111,9 +110,9 @@ async fn watch_all(channel: Channel, reached: watch::Sender<i64>) {
 }
 
 /// In, back, stock etcd alone, and in again.
-async fn there_and_back(members: Members) {
+async fn there_and_back(members: Deployment) {
     fill(&members[0], 1).await;
-    let writer = members.writer().unwrap();
+    let writer = members.record();
     switch(&members, Engine::Journal).await;
     switch(&members, Engine::Etcd).await;
     members.replace_all(Program::Stock).await.unwrap();
@@ -125,8 +124,8 @@ async fn there_and_back(members: Members) {
 #[ignore = "run by `make soak`"]
 async fn each_version_of_etcd_switches_there_and_back() {
     for version in ["3.5", "3.6", "3.7"] {
-        let Some(options) = options(version, 3) else { continue };
-        there_and_back(Members::start(options, Program::Stock).await.unwrap()).await;
+        let Some(setup) = setup(version, 3) else { continue };
+        there_and_back(setup.start_as(Program::Stock).await.unwrap()).await;
         println!("etcd {version}: in, back and in again");
     }
 }
@@ -135,8 +134,8 @@ async fn each_version_of_etcd_switches_there_and_back() {
 #[ignore = "run by `make soak`"]
 async fn cluster_api_replaces_the_leader_after_a_switch() {
     for count in [1, 3] {
-        let Some(options) = options("3.6", count) else { return };
-        let members = Members::start(options, Program::Stock).await.unwrap();
+        let Some(setup) = setup("3.6", count) else { return };
+        let members = setup.start_as(Program::Stock).await.unwrap();
         switch(&members, Engine::Journal).await;
         crate::changes::replace_the_leader(members).await;
     }
@@ -145,15 +144,15 @@ async fn cluster_api_replaces_the_leader_after_a_switch() {
 #[tokio::test]
 #[ignore = "run by `make soak`"]
 async fn five_members_switch_there_and_back() {
-    let Some(options) = options("3.6", 5) else { return };
-    there_and_back(Members::start(options, Program::Stock).await.unwrap()).await;
+    let Some(setup) = setup("3.6", 5) else { return };
+    there_and_back(setup.start_as(Program::Stock).await.unwrap()).await;
 }
 
 #[tokio::test]
 #[ignore = "run by `make soak`"]
 async fn one_member_with_a_wal_dir_switches_there_and_back() {
-    let Some(options) = options("3.6", 1) else { return };
-    let members = Members::prepare(options).unwrap();
+    let Some(setup) = setup("3.6", 1) else { return };
+    let members = setup.prepare().await.unwrap();
     members[0].set_flag("wal-dir", &members.dir().join("wal").to_string_lossy());
     members[0].replace(Program::Stock).await.unwrap();
     there_and_back(members).await;
@@ -168,8 +167,8 @@ async fn a_member_with_a_disk_90_percent_full_switches() {
             let _ = Command::new("umount").arg("-l").arg(&self.0).output();
         }
     }
-    let Some(options) = options("3.6", 3) else { return };
-    let members = Members::prepare(options).unwrap();
+    let Some(setup) = setup("3.6", 3) else { return };
+    let members = setup.prepare().await.unwrap();
     let (image, disk) = (members.dir().join("image"), Mounted(members[2].data_dir()));
     std::fs::create_dir_all(&disk.0).unwrap();
     // Both the image and the ballast in it are sparse, so they take almost no space on the real disk.
@@ -178,9 +177,9 @@ async fn a_member_with_a_disk_90_percent_full_switches() {
     if !Command::new("sh").args(["-c", script]).arg(image).arg(&disk.0).status().unwrap().success() {
         return local_cluster::skipped("no file system can be mounted");
     }
-    members.iter().for_each(|member| member.start(Program::Stock).unwrap());
+    members.iter().for_each(|member| member.start_as(Program::Stock).unwrap());
     members.wait_ready().await.unwrap();
-    let writer = members.writer().unwrap();
+    let writer = members.record();
     switch(&members, Engine::Journal).await;
     writer.wait_for_write(&members[2]).await.unwrap();
     switch(&members, Engine::Etcd).await;

@@ -1,6 +1,7 @@
 //! Switches whose processes are killed or paused.
 
-use local_cluster::members::{Engine, Member, Members, Program};
+use local_cluster::Deployment;
+use local_cluster::members::{Engine, Member, Program};
 use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 
@@ -40,7 +41,7 @@ async fn kill_at_each_step(kill: Kill) {
         let to = other(engine);
         let steps = if to == Engine::Etcd { &mut to_etcd } else { &mut to_journal };
         let step = (!steps.is_empty()).then(|| steps.remove(0));
-        let writer = members.writer().unwrap();
+        let writer = members.record();
         let mut logs = begin_switch(&members, to).await;
         if let Some(step) = step {
             let victim = first_at(&mut logs, step).await;
@@ -59,7 +60,7 @@ async fn kill_at_each_step(kill: Kill) {
     }
 }
 
-async fn strike(members: &Members, victim: usize, kill: Kill) {
+async fn strike(members: &Deployment, victim: usize, kill: Kill) {
     let member = &members[victim];
     match kill {
         Kill::Children => {
@@ -76,7 +77,7 @@ async fn strike(members: &Members, victim: usize, kill: Kill) {
     }
     for member in members.iter().filter(|member| !member.runs()) {
         member.kill9();
-        member.start(Program::Ours).unwrap();
+        member.start_as(Program::Ours).unwrap();
     }
 }
 
@@ -108,7 +109,7 @@ async fn all_members_are_killed_at_each_step() {
 #[ignore = "run by `make soak`"]
 async fn the_others_return_to_etcd_if_the_importer_dies() {
     let Some(members) = three(4).await else { return };
-    let writer = members.writer().unwrap();
+    let writer = members.record();
     let mut others = members.to_vec();
     others.remove(first_at(&mut begin_switch(&members, Engine::Journal).await, "importing").await).kill9();
     assert_eq!(outcome(&others, Engine::Journal).await, Engine::Etcd);
@@ -120,7 +121,7 @@ async fn the_others_return_to_etcd_if_the_importer_dies() {
 #[ignore = "run by `make soak`"]
 async fn a_killed_import_costs_one_pause_and_no_second() {
     let Some(members) = three(4).await else { return };
-    let writer = members.writer().unwrap();
+    let writer = members.record();
     let mut logs = begin_switch(&members, Engine::Journal).await;
     let importer = first_at(&mut logs, "importing").await;
     signal(job_of(&members[importer], &mut logs[importer]), Signal::KILL);
@@ -136,7 +137,7 @@ async fn a_killed_import_costs_one_pause_and_no_second() {
 }
 
 /// Returns when the first two members have said `Checked`. The job of the last is paused, and its process is returned.
-async fn two_have_checked(members: &Members, to: Engine) -> u32 {
+async fn two_have_checked(members: &Deployment, to: Engine) -> u32 {
     let mut logs = begin_switch(members, to).await;
     first_at(&mut logs[2..], "checking").await;
     let job = job_of(&members[2], &mut logs[2]);
@@ -161,7 +162,7 @@ fn job_of(member: &Member, log: &mut Log) -> u32 {
 #[ignore = "run by `make soak`"]
 async fn a_fenced_member_serves_nothing_before_the_verdict() {
     let Some(members) = three(4).await else { return };
-    let writer = members.writer().unwrap();
+    let writer = members.record();
     for to in [Engine::Journal, Engine::Etcd] {
         let job = two_have_checked(&members, to).await;
         members[0].kill9();
@@ -170,15 +171,15 @@ async fn a_fenced_member_serves_nothing_before_the_verdict() {
         writer.wait_for_write(&members[1]).await.unwrap();
         members.iter().for_each(|member| member.kill9());
 
-        members[0].start(Program::Stock).unwrap();
+        members[0].start_as(Program::Stock).unwrap();
         assert!(!members[0].wait_end().await.unwrap().success());
-        members[0].start(Program::Ours).unwrap();
+        members[0].start_as(Program::Ours).unwrap();
         wait_reason(&members[0], "the verdict").await;
         sleep(2 * AFTER).await;
         assert!(is_undecided(&members[0]));
         assert_eq!((members[0].child("stock"), members[0].child("adapter")), (None, None));
-        members[1].start(Program::Ours).unwrap();
-        members[2].start(Program::Ours).unwrap();
+        members[1].start_as(Program::Ours).unwrap();
+        members[2].start_as(Program::Ours).unwrap();
         wait_engine(&members, to).await;
     }
     writer.check(&members).await.unwrap();
@@ -193,11 +194,11 @@ async fn an_undecided_survivor_is_restored_from_its_database() {
         if to == Engine::Etcd {
             switch(&members, Engine::Journal).await;
         }
-        let (survivor, written) = (&members[0], members.writer().unwrap().check(&members).await.unwrap());
+        let (survivor, written) = (&members[0], members.record().check(&members).await.unwrap());
         two_have_checked(&members, to).await;
         survivor.kill9();
         members[1..].iter().for_each(|lost| lost.wipe().unwrap());
-        survivor.start(Program::Ours).unwrap();
+        survivor.start_as(Program::Ours).unwrap();
         wait_reason(survivor, "see drop-in.md").await;
         survivor.stop().await.unwrap();
 
@@ -220,7 +221,7 @@ async fn an_undecided_survivor_is_restored_from_its_database() {
 #[ignore = "run by `make soak`"]
 async fn a_late_check_and_an_abort_lead_to_one_verdict() {
     let Some(members) = three(4).await else { return };
-    let writer = members.writer().unwrap();
+    let writer = members.record();
     for to in [Engine::Journal, Engine::Etcd] {
         two_have_checked(&members, to).await;
         members[2].send(local_cluster::Signal::Stop);
@@ -230,7 +231,7 @@ async fn a_late_check_and_an_abort_lead_to_one_verdict() {
 
         let job = two_have_checked(&members, to).await;
         members[0].kill9();
-        members[0].start(Program::Ours).unwrap();
+        members[0].start_as(Program::Ours).unwrap();
         signal(job, Signal::CONT);
         let engine = outcome(&members, to).await;
         println!("to {to:?}, a check has raced with an abort: {engine:?} serves");

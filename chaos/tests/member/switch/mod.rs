@@ -10,33 +10,32 @@ use std::io::{Read, Seek, SeekFrom};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use local_cluster::members::{Engine, Member, MemberOptions, Members, Program};
+use local_cluster::members::{Engine, Member, Program, stock};
+use local_cluster::{Deployment, Setup};
 use proto::etcd::PutRequest;
 use proto::etcd::kv_client::KvClient;
 use tokio::time::{Instant, sleep};
-
-use crate::support::stock;
 
 /// The value of `ETCD_SWITCH_AFTER`.
 const AFTER: Duration = Duration::from_secs(1);
 /// Time limit for a switch with its validation, which is many steps in a row on a machine that may be busy.
 const SWITCH_MAX: Duration = Duration::from_secs(300);
 
-fn options(version: &str, count: usize) -> Option<MemberOptions> {
-    let limits = [("ETCD_SWITCH_AFTER", AFTER), ("ETCD_SWITCH_PAUSE_MAX", SWITCH_MAX)];
-    let variables = limits.map(|(name, time)| (name.to_owned(), format!("{}s", time.as_secs()))).into();
-    Some(MemberOptions { count, stock: Some(stock(version)?), variables, ..Default::default() })
+fn setup(version: &str, count: usize) -> Option<Setup> {
+    let [after, max] = [AFTER, SWITCH_MAX].map(|time| format!("{}s", time.as_secs()));
+    let setup = Deployment::members(count).stock(stock(version)?);
+    Some(setup.variable("ETCD_SWITCH_AFTER", &after).variable("ETCD_SWITCH_PAUSE_MAX", &max))
 }
 
 /// Three members of stock etcd 3.6 with this many MiB of values. Values make the steps long enough to be hit.
-async fn three(mebibytes: usize) -> Option<Members> {
-    let members = Members::start(options("3.6", 3)?, Program::Stock).await.unwrap();
+async fn three(mebibytes: usize) -> Option<Deployment> {
+    let members = setup("3.6", 3)?.start_as(Program::Stock).await.unwrap();
     fill(&members[0], mebibytes).await;
     Some(members)
 }
 
 async fn fill(member: &Member, mebibytes: usize) {
-    let mut kv = KvClient::new(member.channel().unwrap());
+    let mut kv = KvClient::new(member.channel());
     for number in 0..4 * mebibytes {
         let value = number.to_le_bytes().repeat(32 << 10);
         let put = PutRequest { key: format!("fill/{number}").into(), value: value.into(), ..Default::default() };
@@ -48,26 +47,26 @@ fn other(engine: Engine) -> Engine {
     if engine == Engine::Etcd { Engine::Journal } else { Engine::Etcd }
 }
 
-fn want(members: &Members, engine: Engine) {
+fn want(members: &Deployment, engine: Engine) {
     members.set_variable("ETCD_ENGINE", if engine == Engine::Etcd { "etcd" } else { "journal" });
 }
 
 /// Asks for an engine by a rolling change, and waits until it serves.
-async fn switch(members: &Members, to: Engine) {
+async fn switch(members: &Deployment, to: Engine) {
     want(members, to);
     members.replace_all(Program::Ours).await.unwrap();
     wait_engine(members, to).await;
 }
 
 /// Asks for an engine by restarting all members at once. Returns their logs from before the switch on.
-async fn begin_switch(members: &Members, to: Engine) -> Vec<Log> {
+async fn begin_switch(members: &Deployment, to: Engine) -> Vec<Log> {
     want(members, to);
     for member in members.iter() {
         member.kill9();
         let _ = std::fs::remove_file(tried(member));
     }
     let logs = members.iter().map(Log::from_now).collect();
-    members.iter().for_each(|member| member.start(Program::Ours).unwrap());
+    members.iter().for_each(|member| member.start_as(Program::Ours).unwrap());
     logs
 }
 

@@ -1,20 +1,20 @@
 //! What keeps a cluster from switching, and changes of the members before a switch.
 
-use local_cluster::members::{Engine, Member, MemberOptions, Members, Program};
+use local_cluster::members::{Engine, Member, Program};
 use proto::etcd::cluster_client::ClusterClient;
 use proto::etcd::maintenance_client::MaintenanceClient;
 use proto::etcd::{MemberAddRequest, MemberPromoteRequest, MemberRemoveRequest, MoveLeaderRequest, StatusRequest};
 use rustix::process::Signal;
 use tokio::time::sleep;
 
-use super::{AFTER, begin_switch, fill, first_at, options, outcome, signal, three, tried, wait_engine, wait_reason};
+use super::{AFTER, begin_switch, fill, first_at, outcome, setup, signal, three, tried, wait_engine, wait_reason};
 
 /// One member's limit on the pause holds the switch back until another member, which has said `Ready`, is reverted.
 #[tokio::test]
 #[ignore = "run by `make soak`"]
 async fn a_reverted_member_prevents_the_pause() {
     let Some(members) = three(0).await else { return };
-    let writer = members.writer().unwrap();
+    let writer = members.record();
     members[2].set_variable("ETCD_SWITCH_PAUSE_MAX", "1ms");
     let mut logs = begin_switch(&members, Engine::Journal).await;
     wait_reason(&members[2], "raise ETCD_SWITCH_PAUSE_MAX").await;
@@ -29,7 +29,7 @@ async fn a_reverted_member_prevents_the_pause() {
     // The roll-back of kubeadm also puts back an older directory, which has no node.
     members[0].stop().await.unwrap();
     std::fs::remove_dir_all(members[0].data_dir().join("member/journal")).unwrap();
-    members[0].start(Program::Ours).unwrap();
+    members[0].start_as(Program::Ours).unwrap();
     wait_engine(&members, Engine::Journal).await;
     writer.check(&members).await.unwrap();
 }
@@ -37,12 +37,11 @@ async fn a_reverted_member_prevents_the_pause() {
 #[tokio::test]
 #[ignore = "run by `make soak`"]
 async fn a_member_added_just_before_the_stop_aborts_the_switch() {
-    let Some(options) = options("3.6", 3) else { return };
-    let options = MemberOptions { flags: vec!["--strict-reconfig-check=false".into()], ..options };
-    let members = Members::start(options, Program::Stock).await.unwrap();
+    let Some(setup) = setup("3.6", 3) else { return };
+    let members = setup.flags(["--strict-reconfig-check=false"]).start_as(Program::Stock).await.unwrap();
     // A member hashes its data before it joins, which gives the test time to pause it.
     fill(&members[0], 24).await;
-    let writer = members.writer().unwrap();
+    let writer = members.record();
     let mut logs = begin_switch(&members, Engine::Journal).await;
     let first = first_at(&mut logs, "joining").await;
     let supervisor = members[first].pid().unwrap();
@@ -64,9 +63,9 @@ async fn a_member_added_just_before_the_stop_aborts_the_switch() {
 /// After the commit, nothing could serve any more.
 #[tokio::test]
 async fn the_way_back_waits_until_stock_etcd_would_serve() {
-    let Some(options) = options("3.6", 1) else { return };
-    let members = Members::start(options, Program::Ours).await.unwrap();
-    let (member, writer) = (&members[0], members.writer().unwrap());
+    let Some(setup) = setup("3.6", 1) else { return };
+    let members = setup.start().await.unwrap();
+    let (member, writer) = (&members[0], members.record());
     let (stock, away) = (member.bin().join("etcd.stock"), member.bin().join("away"));
     std::fs::rename(&stock, &away).unwrap();
     std::os::unix::fs::symlink(member.bin().join("etcd"), &stock).unwrap();
@@ -86,7 +85,7 @@ async fn the_way_back_waits_until_stock_etcd_would_serve() {
 
 /// Adds a learner, and returns its id.
 async fn add(through: &Member, url: &str) -> u64 {
-    let (mut cluster, mut id) = (ClusterClient::new(through.channel().unwrap()), None);
+    let (mut cluster, mut id) = (ClusterClient::new(through.channel()), None);
     let is_added = async || {
         let added = cluster.member_add(MemberAddRequest { peer_ur_ls: vec![url.into()], is_learner: true }).await;
         id = added.ok().and_then(|added| added.into_inner().member).map(|member| member.id);
@@ -101,29 +100,29 @@ async fn add(through: &Member, url: &str) -> u64 {
 #[ignore = "run by `make soak`"]
 async fn new_machines_join_etcd_and_then_switch() {
     for count in [1, 3] {
-        let Some(options) = options("3.6", count) else { return };
-        let mut members = Members::start(options, Program::Stock).await.unwrap();
-        let mut writer = members.writer().unwrap();
+        let Some(setup) = setup("3.6", count) else { return };
+        let mut members = setup.start_as(Program::Stock).await.unwrap();
+        let mut writer = members.record();
         for old in 0..count {
             let new = members.add().unwrap();
             let listed = members[old..].iter().map(|member| format!("{}={}", member.name(), member.peer_url()));
             new.set_flag("initial-cluster", &listed.collect::<Vec<_>>().join(","));
             let old = &members[old];
             let id = add(old, &new.peer_url()).await;
-            new.start(Program::Ours).unwrap();
-            let mut cluster = ClusterClient::new(old.channel().unwrap());
+            new.start_as(Program::Ours).unwrap();
+            let mut cluster = ClusterClient::new(old.channel());
             let is_promoted = async || cluster.member_promote(MemberPromoteRequest { id }).await.is_ok();
             new.wait_until("promoted", is_promoted).await.unwrap();
             new.wait_engine(Engine::Etcd).await.unwrap();
-            writer.add(&new).unwrap();
+            writer.add(&new);
 
-            let mut maintenance = MaintenanceClient::new(old.channel().unwrap());
+            let mut maintenance = MaintenanceClient::new(old.channel());
             let status = maintenance.status(StatusRequest {}).await.unwrap().into_inner();
             let old_id = status.header.unwrap().member_id;
             if status.leader == old_id {
                 maintenance.move_leader(MoveLeaderRequest { target_id: id }).await.unwrap();
             }
-            let mut cluster = ClusterClient::new(new.channel().unwrap());
+            let mut cluster = ClusterClient::new(new.channel());
             let is_removed = async || cluster.member_remove(MemberRemoveRequest { id: old_id }).await.is_ok();
             new.wait_until("removing a member", is_removed).await.unwrap();
             old.kill9();

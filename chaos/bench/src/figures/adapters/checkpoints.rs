@@ -9,11 +9,12 @@ use anyhow::ensure;
 use etcd_load::{Outcome, Profile};
 use futures::FutureExt;
 use journal_client::{Description, ReadJournal, Registered, RemoteJournal};
+use local_cluster::Deployment;
 use tokio::time::{Instant, sleep};
 
 use super::super::{Comparison, Figure, Plan, Table, median, print_step, range};
 use super::memory::compact;
-use super::scene::{Scene, closed_loop};
+use super::scene::{self, closed_loop};
 
 pub const NAMES: [&str; 3] = ["checkpoint_p99", "checkpoint_rate", "checkpoint_disk"];
 
@@ -32,9 +33,9 @@ const SAMPLE_EVERY: Duration = Duration::from_millis(200);
 pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let minutes = plan.write_minutes;
     print_step(format!("{OBJECTS} objects of {OBJECT_BYTES} bytes, then {minutes} minutes of puts"));
-    let scene = Scene::adapters(plan, 1).await?;
-    scene.fill(OBJECTS, OBJECT_BYTES).await?;
-    let journal = scene.journal().await?;
+    let scene = scene::adapters(plan, 1).await?;
+    scene::fill(&scene, OBJECTS, OBJECT_BYTES).await?;
+    let journal = scene::journal(&scene).await?;
     let end = Instant::now() + Duration::from_secs(60 * minutes);
     let (mut disk, mut phases) = (DiskUse::default(), Vec::new());
     while Instant::now() < end {
@@ -63,7 +64,7 @@ impl fmt::Display for Phase {
 }
 
 /// Sends puts continuously until an upload begins or ends, or until the time `end`.
-async fn phase(scene: &Scene, journal: &RemoteJournal, disk: &mut DiskUse, end: Instant) -> anyhow::Result<Phase> {
+async fn phase(scene: &Deployment, journal: &RemoteJournal, disk: &mut DiskUse, end: Instant) -> anyhow::Result<Phase> {
     let uploads = |journal: &Description| journal.checkpoints.iter().any(|it| it.registered.is_none());
     let is_upload = uploads(&journal.describe().await?);
     let stop = Arc::new(AtomicBool::new(false));
@@ -74,7 +75,7 @@ async fn phase(scene: &Scene, journal: &RemoteJournal, disk: &mut DiskUse, end: 
         loop {
             sleep(SAMPLE_EVERY).await;
             let description = journal.describe().await?;
-            disk.sample(scene.journal_bytes().await?, &description);
+            disk.sample(scene::journal_bytes(scene).await?, &description);
             if uploads(&description) != is_upload || Instant::now() >= end {
                 return anyhow::Ok(());
             }
@@ -86,7 +87,7 @@ async fn phase(scene: &Scene, journal: &RemoteJournal, disk: &mut DiskUse, end: 
     };
     // Stop the load whenever `watch` returns, even with an error. Otherwise `join!` would wait until `end`.
     let watch = watch.inspect(|_| stop.store(true, Ordering::Relaxed));
-    let (puts, watched) = tokio::join!(scene.load("puts", load), watch);
+    let (puts, watched) = tokio::join!(scene::load(scene, "puts", load), watch);
     watched?;
     Ok(Phase { is_upload, puts: puts? })
 }

@@ -6,11 +6,11 @@ use std::time::Duration;
 use anyhow::Context;
 use etcd_load::Profile;
 use journal_client::ReadJournal;
+use local_cluster::{Deployment, procfs};
 use tokio::time::{sleep, timeout};
 
 use super::super::{Comparison, Figure, Plan, Table, list, median, print_step, range};
-use super::scene::{Scene, closed_loop};
-use local_cluster::procfs;
+use super::scene::{self, closed_loop};
 
 pub const NAMES: [&str; 2] = ["cold_start", "cold_start_growth"];
 
@@ -26,14 +26,14 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let mut notes = Vec::new();
     for objects in SIZES {
         print_step(format!("{objects} objects of {OBJECT_BYTES} bytes, a checkpoint, and {TAIL} entries"));
-        let mut scene = Scene::adapters(plan, 1).await?;
-        let (checkpoint_bytes, tail) = prepare(&mut scene, objects).await?;
+        let scene = scene::adapters(plan, 1).await?;
+        let (checkpoint_bytes, tail) = prepare(&scene, objects).await?;
         print_step("cold starts");
         let mut times = Vec::new();
         let mut memory = 0;
         for _ in 0..plan.pairs {
-            times.push(scene.cold_start().await?.as_secs_f64());
-            let peaks = scene.first_replica().into_iter().map(procfs::peak_bytes);
+            times.push(scene::cold_start(&scene).await?.as_secs_f64());
+            let peaks = scene[0].pids().into_iter().map(procfs::peak_bytes);
             memory = memory.max(peaks.sum::<Option<u64>>().context("the adapter runs")?);
         }
         scene.stop().await?;
@@ -80,12 +80,12 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
 /// Checkpoints are disabled while the objects are written, so that the first checkpoint holds all objects and begins at
 /// once. After each checkpoint, the adapter waits three times as long as the upload took before it begins the next, so
 /// a checkpoint of only some objects would delay the complete one.
-async fn prepare(scene: &mut Scene, objects: u64) -> anyhow::Result<(u64, u64)> {
+async fn prepare(scene: &Deployment, objects: u64) -> anyhow::Result<(u64, u64)> {
     const NEVER: u64 = 1 << 50;
-    scene.checkpoint_after(NEVER).await?;
-    scene.fill(objects, OBJECT_BYTES).await?;
-    scene.checkpoint_after(1).await?;
-    let journal = scene.journal().await?;
+    scene::checkpoint_after(scene, NEVER).await?;
+    scene::fill(scene, objects, OBJECT_BYTES).await?;
+    scene::checkpoint_after(scene, 1).await?;
+    let journal = scene::journal(scene).await?;
     let registered = async {
         loop {
             if let Some(checkpoint) = journal.describe().await?.checkpoints.iter().find_map(|it| it.registered) {
@@ -95,13 +95,13 @@ async fn prepare(scene: &mut Scene, objects: u64) -> anyhow::Result<(u64, u64)> 
         }
     };
     let checkpoint = timeout(UPLOAD_MAX, registered).await.context("the adapter registered no checkpoint")??;
-    scene.checkpoint_after(NEVER).await?;
+    scene::checkpoint_after(scene, NEVER).await?;
     loop {
         let tail = journal.check_tail().await?.tail.0 - checkpoint.position.0 - 1;
         if tail >= TAIL {
             return Ok((checkpoint.bytes, tail));
         }
         let load = closed_loop(Profile::Put, 8, 100, 64, 1);
-        scene.load("tail", etcd_load::LoadPlan { warm_up: Duration::ZERO, ..load }).await?;
+        scene::load(scene, "tail", etcd_load::LoadPlan { warm_up: Duration::ZERO, ..load }).await?;
     }
 }

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use etcd_load::Profile;
+use local_cluster::{Deployment, get};
 use tokio::time::{Instant, sleep};
 
 use super::super::{Comparison, Figure, Plan, Table, median, print_step, range};
 use super::memory::compact;
-use super::scene::{Scene, closed_loop, name, side};
-use local_cluster::get;
+use super::scene::{self, closed_loop, name, side};
 
 pub const NAMES: [&str; 1] = ["compaction_p99"];
 
@@ -29,18 +29,19 @@ pub async fn measure(plan: &Plan, adapters: usize, table: &mut Table) -> anyhow:
             plan.pairs,
             side(adapters)
         ));
-        let scene = Scene::adapters(plan, adapters).await?;
-        let full = scene.load("full", closed_loop(Profile::Put, 256, KEYS, 256, plan.adapter_duration_s)).await?;
+        let scene = scene::adapters(plan, adapters).await?;
+        let full =
+            scene::load(&scene, "full", closed_loop(Profile::Put, 256, KEYS, 256, plan.adapter_duration_s)).await?;
         let rate = (full.per_second / 2.0) as u64;
         // The store must have `REVISIONS` revisions when the compaction begins. Count the puts of the load `full` above
         // and those that the load `before` will send below, and write only the rest here.
         let mut put = full.answers + rate * BEFORE_S;
         while put < REVISIONS {
             let seconds = ((REVISIONS - put) as f64 / full.per_second).ceil() as u64;
-            put += scene.load("fill", closed_loop(Profile::Put, 1000, KEYS, 256, seconds)).await?.answers;
+            put += scene::load(&scene, "fill", closed_loop(Profile::Put, 1000, KEYS, 256, seconds)).await?.answers;
         }
         let half = etcd_load::LoadPlan { rate: Some(rate), ..closed_loop(Profile::Put, 1000, KEYS, 256, BEFORE_S) };
-        let before = scene.load("before", half.clone()).await?;
+        let before = scene::load(&scene, "before", half.clone()).await?;
 
         let stop = Arc::new(AtomicBool::new(false));
         let during = etcd_load::LoadPlan { warm_up: Duration::ZERO, length: TIMEOUT, stop: Some(stop.clone()), ..half };
@@ -49,7 +50,7 @@ pub async fn measure(plan: &Plan, adapters: usize, table: &mut Table) -> anyhow:
             stop.store(true, Ordering::Relaxed);
             took
         };
-        let (during, took) = tokio::join!(scene.load("during", during), compacting);
+        let (during, took) = tokio::join!(scene::load(&scene, "during", during), compacting);
         let (during, took) = (during?, took?);
         ratios.push(during.all.p99_us as f64 / before.all.p99_us.max(1) as f64);
         print_step(format!(
@@ -78,7 +79,7 @@ pub async fn measure(plan: &Plan, adapters: usize, table: &mut Table) -> anyhow:
 }
 
 /// Waits until every adapter has deleted all rows up to the compacted revision. Returns the time it took.
-async fn until_dropped(scene: &Scene, compacted: i64) -> anyhow::Result<Duration> {
+async fn until_dropped(scene: &Deployment, compacted: i64) -> anyhow::Result<Duration> {
     let begun = Instant::now();
     for endpoint in scene.endpoints() {
         let address = endpoint.parse()?;

@@ -6,7 +6,7 @@ use anyhow::ensure;
 use tokio::time::{Instant, sleep};
 
 use super::super::{Comparison, Figure, Plan, Table, median, print_step, range};
-use local_cluster::{Adapter, AdapterOptions, Ports, get};
+use local_cluster::{Deployment, get};
 
 pub const NAMES: [&str; 1] = ["ephemeral_ready"];
 
@@ -15,16 +15,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 
 pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     print_step(format!("{STARTS} starts of an adapter with --ephemeral"));
-    let (home, ports) = (plan.fresh("ephemeral")?, Ports::claim()?);
-    let adapter = Adapter::prepare(AdapterOptions {
-        name: "a1".into(),
-        home: home.path().to_owned(),
-        store: None,
-        client_port: ports.of(0, 0),
-        journal: Vec::new(),
-        program: None,
-        flags: Vec::new(),
-    })?;
+    let deployment = Deployment::ephemeral().below(&plan.dir).prepare().await?;
+    let adapter = &deployment[0];
     let mut times = Vec::new();
     for _ in 0..STARTS {
         let begun = Instant::now();

@@ -5,11 +5,12 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use etcd_load::{LoadPlan, Outcome, Profile};
 use etcd_replica::partitions::TABLE_KEY;
+use local_cluster::Deployment;
 use proto::etcd::PutRequest;
 use proto::etcd::kv_client::KvClient;
 
 use super::super::{Comparison, Figure, Plan, Table, print_step};
-use super::scene::{Scene, closed_loop};
+use super::scene::{self, closed_loop};
 
 pub const NAMES: [&str; 3] = ["flood_lease_p99", "flood_full_lease_p99", "flood_lease_failures"];
 
@@ -24,7 +25,7 @@ const EVENT_BYTES: usize = 16 << 10;
 
 pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let seconds = 2 * plan.adapter_duration_s;
-    let scene = Scene::adapters(plan, 1).await?;
+    let scene = scene::adapters(plan, 1).await?;
     let endpoints = scene.endpoints();
     let renewals = LoadPlan {
         endpoints: endpoints.clone(),
@@ -83,14 +84,14 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Unlike [`Scene::load`], this leaves failed operations to the caller.
+/// Unlike [`Deployment::load`], this leaves failed operations to the caller.
 async fn run(plan: &LoadPlan) -> anyhow::Result<Outcome> {
     let (plan, profile) = (plan.clone(), plan.profile);
     tokio::task::spawn_blocking(move || etcd_load::run(&plan)).await?.with_context(|| format!("the load {profile:?}"))
 }
 
 /// Sets the two partitions of the built-in table that the loads write to.
-async fn set_events_quota(scene: &Scene, quota: &str) -> anyhow::Result<()> {
+async fn set_events_quota(scene: &Deployment, quota: &str) -> anyhow::Result<()> {
     let table =
         format!("leases default essential /registry/leases/kube-node-lease/\nevents {quota} /registry/events/\n");
     let mut client = KvClient::connect(format!("http://{}", scene.endpoints()[0])).await?;

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use anyhow::Context;
+use local_cluster::Deployment;
+use local_cluster::members::Stock;
 
 use super::super::{Comparison, Figure, Plan, Table, median, print_step, range};
-use super::scene::{Scene, name, side};
-use local_cluster::etcd;
+use super::scene::{self, name, side};
 use local_cluster::kubernetes::{ControlPlane, Intervals, Programs, Storage};
 
 const NAMES: &[&str] = &["list_other_kind_p99", "list_own_kind_p99"];
@@ -37,7 +38,7 @@ pub async fn measure(plan: &Plan, adapters: usize, table: &mut Table) -> anyhow:
     let mut lines = Vec::new();
     for number in 1..=plan.pairs {
         print_step(format!("run {number} of {}: lists over {}", plan.pairs, side(adapters)));
-        let scene = Scene::adapters(plan, adapters).await?;
+        let scene = scene::adapters(plan, adapters).await?;
         let own = scene.endpoints().into_iter().take(1);
         let output = drive(own, scene, &programs).await?;
         for (which, prefix) in PREFIXES.iter().enumerate() {
@@ -46,9 +47,9 @@ pub async fn measure(plan: &Plan, adapters: usize, table: &mut Table) -> anyhow:
         }
         lines.extend(output.lines().map(|line| format!("{}: {line}", side(adapters))));
     }
-    if let Some(program) = etcd::program(&plan.repository)? {
+    if let Some(program) = Stock::build(&plan.repository, "3.7")? {
         print_step("lists over three members of etcd");
-        let scene = Scene::etcd(plan, &program).await?;
+        let scene = scene::etcd(plan, &program).await?;
         let output = drive(scene.endpoints(), scene, &programs).await?;
         lines.extend(output.lines().map(|line| format!("etcd: {line}")));
     }
@@ -63,7 +64,7 @@ pub async fn measure(plan: &Plan, adapters: usize, table: &mut Table) -> anyhow:
 /// all members of etcd. Returns the driver's output.
 async fn drive(
     endpoints: impl IntoIterator<Item = String>,
-    scene: Scene,
+    scene: Deployment,
     programs: &Programs,
 ) -> anyhow::Result<String> {
     let plane = ControlPlane::prepare(programs.clone())?;

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 
 use anyhow::Context;
 use etcd_load::{Commits, Outcome, Profile};
+use local_cluster::Deployment;
+use local_cluster::members::Stock;
 
 use super::super::Comparison::{AtLeast, AtMost, NoTarget};
 use super::super::{Comparison, Figure, Plan, Table, median, print_step, range};
-use super::scene::{self, ADAPTERS, Scene, closed_loop};
-use local_cluster::etcd;
+use super::scene::{self, ADAPTERS, closed_loop};
 
 /// A load that is run on both the adapters and etcd.
 struct Load {
@@ -228,18 +229,18 @@ pub fn wanted(plan: &Plan) -> bool {
 }
 
 pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
-    let etcd = etcd::program(&plan.repository)?;
+    let etcd = Stock::build(&plan.repository, "3.7")?;
     let mut outcomes = Outcomes::new();
     let mut lines = Vec::new();
     for number in 1..=plan.pairs {
         for adapters in ADAPTERS.into_iter().filter(|adapters| LOADS.iter().any(|load| needs(plan, *adapters, load))) {
             print_step(format!("pair {number} of {}: {} over three nodes", plan.pairs, scene::side(adapters)));
-            let scene = Scene::adapters(plan, adapters).await?;
+            let scene = scene::adapters(plan, adapters).await?;
             run_all(plan, scene, adapters, &mut outcomes, &mut lines).await?;
         }
         if let Some(etcd) = &etcd {
             print_step(format!("pair {number} of {}: three members of etcd", plan.pairs));
-            let scene = Scene::etcd(plan, etcd).await?;
+            let scene = scene::etcd(plan, etcd).await?;
             run_all(plan, scene, 0, &mut outcomes, &mut lines).await?;
         }
     }
@@ -297,7 +298,7 @@ fn values_of(measure: &Measure, adapters: usize, outcomes: &Outcomes) -> Vec<f64
 
 async fn run_all(
     plan: &Plan,
-    scene: Scene,
+    scene: Deployment,
     side: usize,
     outcomes: &mut Outcomes,
     lines: &mut Vec<String>,
@@ -310,7 +311,7 @@ async fn run_all(
             // Record commit times only for adapters, because those of etcd (side 0) cannot be observed.
             loaded.commits = (side > 0).then(Commits::default);
         }
-        let outcome = scene.load(load.name, loaded).await?;
+        let outcome = scene::load(&scene, load.name, loaded).await?;
         let who = scene::side(side);
         let line = format!("{who}, {}: {}", load.name, outcome.lines().join("; "));
         eprintln!("    {line}");

@@ -7,12 +7,13 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::Context;
+use local_cluster::members::Stock;
+use local_cluster::{Deployment, procfs};
 use proto::etcd::CompactionRequest;
 use proto::etcd::kv_client::KvClient;
 
 use super::super::{Comparison, Figure, Plan, Table, print_step};
-use super::scene::{ADAPTERS, Scene, name, side, wanted};
-use local_cluster::{etcd, procfs};
+use super::scene::{self, ADAPTERS, name, side, wanted};
 
 pub const NAMES: [&str; 1] = ["memory"];
 
@@ -25,15 +26,15 @@ struct Used {
 }
 
 pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
-    let Some(program) = etcd::program(&plan.repository)? else { anyhow::bail!("etcd cannot be built here") };
+    let Some(program) = Stock::build(&plan.repository, "3.7")? else { anyhow::bail!("etcd cannot be built here") };
     let into = |side: String| print_step(format!("{OBJECTS} objects of {OBJECT_BYTES} bytes into {side}"));
     print_step(format!("`gzip -1` compresses the values to {} of their size", compressed()?));
     into(side(0));
-    let theirs = used(plan, Scene::etcd(plan, &program).await?).await?;
+    let theirs = used(plan, scene::etcd(plan, &program).await?).await?;
     let describe = |used: &Used| format!("{:.0} MB of files + {:.0} MB PSS", used.files / 1e6, used.process / 1e6);
     for adapters in ADAPTERS.into_iter().filter(|adapters| wanted(plan, *adapters, &NAMES)) {
         into(side(adapters));
-        let ours = used(plan, Scene::adapters(plan, adapters).await?).await?;
+        let ours = used(plan, scene::adapters(plan, adapters).await?).await?;
         table.push(Figure {
             name: name(adapters, NAMES[0]).into(),
             what: format!(
@@ -52,12 +53,12 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn used(plan: &Plan, scene: Scene) -> anyhow::Result<Used> {
-    scene.fill(OBJECTS, OBJECT_BYTES).await?;
+async fn used(plan: &Plan, scene: Deployment) -> anyhow::Result<Used> {
+    scene::fill(&scene, OBJECTS, OBJECT_BYTES).await?;
     compact(&scene.endpoints()[0]).await?;
     tokio::time::sleep(Duration::from_secs(plan.idle_s)).await;
-    let files = bytes_of(&scene.replica_files())? as f64;
-    let processes = scene.first_replica().into_iter().map(procfs::proportional_bytes);
+    let files = bytes_of(&scene::replica_files(&scene))? as f64;
+    let processes = scene[0].pids().into_iter().map(procfs::proportional_bytes);
     let process = processes.sum::<Option<u64>>().context("the replica runs")? as f64;
     scene.stop().await?;
     Ok(Used { files, process })

@@ -11,7 +11,7 @@ mod loads;
 mod memory;
 mod pages;
 mod rebuild;
-mod scene;
+pub(super) mod scene;
 mod snapshot;
 mod tiers;
 mod tool;

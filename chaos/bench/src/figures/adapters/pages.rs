@@ -6,7 +6,7 @@ use anyhow::Context;
 use etcd_load::{Outcome, Profile};
 
 use super::super::{Comparison, Figure, Plan, Table, median, print_step, range};
-use super::scene::{Scene, closed_loop, name, side};
+use super::scene::{self, closed_loop, name, side};
 
 pub const NAMES: [&str; 3] = ["first_page_p50", "old_page_p50", "next_page_p50"];
 
@@ -27,14 +27,14 @@ pub async fn measure(plan: &Plan, adapters: usize, table: &mut Table) -> anyhow:
             plan.pairs,
             side(adapters)
         ));
-        let scene = Scene::adapters(plan, adapters).await?;
+        let scene = scene::adapters(plan, adapters).await?;
         let load = |profile, keys| closed_loop(profile, CLIENTS, keys, 256, plan.adapter_duration_s);
-        let few = cost(&scene.load("few", load(Profile::FirstPage, FEW)).await?, "first page")?;
+        let few = cost(&scene::load(&scene, "few", load(Profile::FirstPage, FEW)).await?, "first page")?;
         let over = |(p50, cpu): (f64, f64)| (p50 / few.0, cpu / few.1);
-        first.push(over(cost(&scene.load("first", load(Profile::FirstPage, MANY)).await?, "first page")?));
+        first.push(over(cost(&scene::load(&scene, "first", load(Profile::FirstPage, MANY)).await?, "first page")?));
         let aged = etcd_load::LoadPlan { warm_up: OLD, ..load(Profile::OldPage, MANY) };
-        old.push(over(cost(&scene.load("old", aged).await?, "first page")?));
-        next.push(over(cost(&scene.load("next", load(Profile::List, MANY)).await?, "next page")?));
+        old.push(over(cost(&scene::load(&scene, "old", aged).await?, "first page")?));
+        next.push(over(cost(&scene::load(&scene, "next", load(Profile::List, MANY)).await?, "next page")?));
         scene.stop().await?;
     }
     let kinds = [

@@ -4,11 +4,12 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::ensure;
+use local_cluster::members::Stock;
+use local_cluster::{Deployment, build_peer};
 use tokio::time::Instant;
 
 use super::super::{Comparison, Figure, Plan, Table, median, print_step, range};
-use super::scene::Scene;
-use local_cluster::etcd;
+use super::scene;
 
 pub const NAMES: [&str; 1] = ["snapshot"];
 
@@ -16,12 +17,14 @@ const OBJECTS: u64 = 1_000_000;
 const OBJECT_BYTES: usize = 1024;
 
 pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
-    let (Some(member), Some(etcdctl)) = (etcd::program(&plan.repository)?, etcd::etcdctl(&plan.repository)?) else {
+    let (Some(member), Some(etcdctl)) =
+        (Stock::build(&plan.repository, "3.7")?, build_peer(&plan.repository, "etcdctl")?)
+    else {
         anyhow::bail!("etcd cannot be built here");
     };
     print_step(format!("`etcdctl snapshot save` of {OBJECTS} objects of {OBJECT_BYTES} bytes"));
-    let theirs = saved(plan, Scene::etcd(plan, &member).await?, &etcdctl).await?;
-    let ours = saved(plan, Scene::adapters(plan, 1).await?, &etcdctl).await?;
+    let theirs = saved(plan, scene::etcd(plan, &member).await?, &etcdctl).await?;
+    let ours = saved(plan, scene::adapters(plan, 1).await?, &etcdctl).await?;
     table.push(Figure {
         name: NAMES[0].into(),
         what: "`etcdctl snapshot save` of a million objects of 1 KiB: MB/s, relative to an etcd member".into(),
@@ -50,8 +53,8 @@ impl Saved {
     }
 }
 
-async fn saved(plan: &Plan, scene: Scene, etcdctl: &Path) -> anyhow::Result<Saved> {
-    scene.fill(OBJECTS, OBJECT_BYTES).await?;
+async fn saved(plan: &Plan, scene: Deployment, etcdctl: &Path) -> anyhow::Result<Saved> {
+    scene::fill(&scene, OBJECTS, OBJECT_BYTES).await?;
     let dir = plan.fresh("snapshot")?;
     let file = dir.path().join("snapshot.db");
     let mut seconds = Vec::new();

@@ -4,7 +4,7 @@ use std::process::Stdio;
 
 use anyhow::{Context, ensure};
 use etcd_replica::partitions::Tier;
-use local_cluster::{Cluster, Options, sibling_program, tempdir_in_memory};
+use local_cluster::{Deployment, tempdir_in_memory};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 
@@ -21,16 +21,14 @@ pub fn name(tier: &Tier) -> String {
 
 pub async fn measure(plan: &Plan, tier: &Tier, table: &mut Table) -> anyhow::Result<()> {
     print_step(format!("etcd-adapter tier check {}", tier.name));
-    let disk = plan.fresh("tier")?;
     let memory = tempdir_in_memory().context("not enough memory for the adapter's store")?;
-    let cluster = Cluster::start(Options { dir: Some(disk.path().to_owned()), ..Options::default() }).await?;
+    let deployment = Deployment::separate(0).below(&plan.dir).start().await?;
+    let cluster = deployment.cluster();
     // This also waits until the cluster can create journals.
     cluster.create_adapters_journal().await?;
-    let mut check = Command::new(sibling_program("etcd-adapter")?)
-        .args(["tier", "check", tier.name])
+    let mut check = Command::from(deployment.tool("etcd-adapter", &["tier", "check", tier.name]))
         .arg(format!("--duration={}s", plan.adapter_duration_s))
         .arg(format!("--data-dir={}", memory.path().display()))
-        .arg(format!("--journal-endpoints={}", cluster.endpoints().join(",")))
         .stdout(Stdio::piped())
         .kill_on_drop(true)
         .spawn()?;

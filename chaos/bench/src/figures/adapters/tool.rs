@@ -6,11 +6,12 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Context, ensure};
+use local_cluster::members::Stock;
+use local_cluster::{Deployment, build_peer};
 use tokio::process::Command;
 
 use super::super::{Comparison, Figure, Plan, Table, median, print_step, range};
-use super::scene::{self, ADAPTERS, Scene};
-use local_cluster::etcd;
+use super::scene::{self, ADAPTERS};
 
 pub const NAMES: [&str; 1] = ["tool_put_256_rate"];
 
@@ -25,18 +26,18 @@ const PUTS_PER_SECOND: u64 = 20_000;
 type Rates = BTreeMap<(usize, usize), Vec<f64>>;
 
 pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
-    let programs = (etcd::program(&plan.repository)?, etcd::benchmark(&plan.repository)?);
+    let programs = (Stock::build(&plan.repository, "3.7")?, build_peer(&plan.repository, "benchmark")?);
     let mut rates = Rates::new();
     if let (Some(etcd), Some(tool)) = programs {
         let mut lines = Vec::new();
         for number in 1..=plan.pairs {
             for adapters in ADAPTERS {
                 print_step(format!("pair {number} of {}: etcd's benchmark on {}", plan.pairs, scene::side(adapters)));
-                let scene = Scene::adapters(plan, adapters).await?;
+                let scene = scene::adapters(plan, adapters).await?;
                 run(plan, &tool, scene, adapters, &mut rates, &mut lines).await?;
             }
             print_step(format!("pair {number} of {}: etcd's benchmark on three members of etcd", plan.pairs));
-            let scene = Scene::etcd(plan, &etcd).await?;
+            let scene = scene::etcd(plan, &etcd).await?;
             run(plan, &tool, scene, 0, &mut rates, &mut lines).await?;
         }
         table.appendix.push(("Puts by etcd's own benchmark, 100 connections, 256 bytes".into(), lines));
@@ -74,7 +75,7 @@ fn figure(adapters: usize, rates: &Rates) -> Figure {
 async fn run(
     plan: &Plan,
     tool: &Path,
-    scene: Scene,
+    scene: Deployment,
     side: usize,
     rates: &mut Rates,
     lines: &mut Vec<String>,

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use etcd_load::{LoadPlan, Profile};
-use local_cluster::etcd;
+use local_cluster::Deployment;
 use local_cluster::kubernetes::{ControlPlane, Intervals, Programs, Storage};
+use local_cluster::members::{Program, Stock};
 
 use super::super::{Comparison, Figure, Plan, Table, list, median, print_step, range};
-use super::scene::{Scene, closed_loop};
+use super::scene::{self, closed_loop};
 
 const FAR: Duration = Duration::from_millis(10);
 const NEAR: Duration = Duration::from_millis(4);
@@ -54,21 +55,21 @@ async fn compare(
     table: &mut Table,
     rows: &[Row],
     round_trip: Duration,
-    load: impl AsyncFn(&Scene) -> anyhow::Result<Vec<f64>>,
+    load: impl AsyncFn(&Deployment) -> anyhow::Result<Vec<f64>>,
 ) -> anyhow::Result<()> {
     let names: Vec<_> = rows.iter().map(|row| row.0).collect();
     if !plan.wants(&names) {
         return Ok(());
     }
-    let etcd = etcd::program(&plan.repository)?.context("etcd could not be built here")?;
+    let etcd = Stock::build(&plan.repository, "3.7")?.context("etcd could not be built here")?;
     let (mut ours, mut theirs) = (Vec::new(), Vec::new());
     for number in 1..=plan.pairs {
         for (program, values) in [(None, &mut ours), (Some(&etcd), &mut theirs)] {
             let side = program.map_or("adapters", |_| "etcd");
             print_step(format!("pair {number} of {}: {} on {side}", plan.pairs, names.join(", ")));
             let scene = match program {
-                None => Scene::adapters_in(plan, 3, Some(round_trip)).await?,
-                Some(program) => Scene::etcd_in(plan, program, Some(round_trip)).await?,
+                None => scene::adapter_setup(plan, 3).zones(round_trip).start().await?,
+                Some(program) => scene::etcd_setup(plan, program).zones(round_trip).start_as(Program::Stock).await?,
             };
             let measured = load(&scene).await?;
             eprintln!("    {}", list(&measured, 2));
@@ -89,12 +90,13 @@ async fn compare(
 }
 
 /// Round trips of a put and of a get, in the zone that needs most.
-async fn alone(plan: &Plan, scene: &Scene) -> anyhow::Result<Vec<f64>> {
+async fn alone(plan: &Plan, scene: &Deployment) -> anyhow::Result<Vec<f64>> {
     let mut worst = vec![0.0; 2];
     for endpoint in scene.endpoints() {
         for (profile, worst) in [Profile::Put, Profile::Get].into_iter().zip(&mut worst) {
             let load = closed_loop(profile, 1, 16, 256, plan.adapter_duration_s);
-            let outcome = scene.load("one client", LoadPlan { endpoints: vec![endpoint.clone()], ..load }).await?;
+            let outcome =
+                scene::load(scene, "one client", LoadPlan { endpoints: vec![endpoint.clone()], ..load }).await?;
             let round_trips = outcome.all.p50_us as f64 / FAR.as_micros() as f64;
             eprintln!("    {endpoint}, {profile:?}: {round_trips:.2}");
             *worst = f64::max(*worst, round_trips);
@@ -104,16 +106,16 @@ async fn alone(plan: &Plan, scene: &Scene) -> anyhow::Result<Vec<f64>> {
 }
 
 /// The p50 in milliseconds.
-async fn busy(plan: &Plan, scene: &Scene) -> anyhow::Result<Vec<f64>> {
+async fn busy(plan: &Plan, scene: &Deployment) -> anyhow::Result<Vec<f64>> {
     let load = LoadPlan { connections: 6, ..closed_loop(Profile::Txn, 96, 10_000, 256, plan.adapter_duration_s) };
-    Ok(vec![scene.load("transactions", load).await?.all.p50_us as f64 / 1e3])
+    Ok(vec![scene::load(scene, "transactions", load).await?.all.p50_us as f64 / 1e3])
 }
 
 /// Milliseconds of an update and of a get, and seconds for the jobs. Two of three API servers stand in a follower's
 /// zone. Only one of them runs here, because the others would only take CPU time from it.
-async fn kubernetes(repository: &Path, scene: &Scene) -> anyhow::Result<Vec<f64>> {
+async fn kubernetes(repository: &Path, scene: &Deployment) -> anyhow::Result<Vec<f64>> {
     let plane = ControlPlane::prepare(Programs::built(repository)?)?;
-    let leader = scene.leaders_endpoint().await?;
+    let leader = scene::leaders_endpoint(scene).await?;
     let storage = Storage::at(scene.endpoints().into_iter().find(|at| *at != leader).context("no follower")?);
     let intervals = Intervals { compaction: Duration::from_secs(300), comparison: Duration::from_secs(300) };
     let server = plane.api_server(0, &storage, &intervals)?;
@@ -124,7 +126,7 @@ async fn kubernetes(repository: &Path, scene: &Scene) -> anyhow::Result<Vec<f64>
     let output = plane.drive(&[&server], "latency", &[]).await?;
     controller.stop(GRACE).await;
     server.stop(GRACE).await;
-    ensure!(scene.leaders_endpoint().await? == leader, "the leader has changed");
+    ensure!(scene::leaders_endpoint(scene).await? == leader, "the leader has changed");
     let value = |prefix| output.lines().find_map(|line| line.strip_prefix(prefix)?.parse().ok());
     let values = ["update, ms: ", "get, ms: ", "jobs, s: "].into_iter().map(value).collect::<Option<_>>();
     values.with_context(|| format!("no figures in the driver's output: {output}"))

@@ -1,7 +1,7 @@
 //! One adapter with the largest stores that it is made for: ten million objects under the lease renewals of 130,000
 //! nodes, 32 GB of objects, and a start from a checkpoint of 8 GB. The values compress three to four times.
 
-mod site;
+mod store;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::adapters::closed_loop;
 use super::{Comparison, Figure, Plan, Table, list, median, print_step, range};
-use site::{Needs, Objects, Site, gb, sum_of};
+use store::{LargeStore, Needs, Objects, gb, sum_of};
 
 const NODES: u64 = 130_000;
 const RENEWALS_PER_SECOND: u64 = NODES / 10;
@@ -64,15 +64,15 @@ async fn start(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     // The disk holds all entries and one checkpoint, and keeps room for the next.
     let needs = Needs { memory: objects.bytes() * 3 / 4, disk: [objects.bytes() * 7 / 4; 2] };
     // No checkpoint is written during the fill, so that the first one holds all objects.
-    let mut site = Site::start(plan, "large_start", needs, 0).await?;
-    site.set_checkpoint_tail(1);
+    let store = LargeStore::start(plan, "large_start", needs, 0).await?;
+    store.adapter.set_flag("checkpoint-tail-bytes", "1");
     let run = async {
-        site.phase("fill", site.fill(objects, 0..objects.count)).await?;
-        let warm = site.restart(objects, true).await?.as_secs_f64();
-        let (checkpoint, _) = site.phase("checkpoint", site.checkpoint_after(None)).await?;
+        store.phase("fill", store.fill(objects, 0..objects.count)).await?;
+        let warm = store.restart(objects, true).await?.as_secs_f64();
+        let (checkpoint, _) = store.phase("checkpoint", store.checkpoint_after(None)).await?;
         let mut times = Vec::new();
         for _ in 0..plan.pairs {
-            times.push(site.restart(objects, false).await?.as_secs_f64());
+            times.push(store.restart(objects, false).await?.as_secs_f64());
         }
         let what = format!(
             "an adapter without its store, {:.1} GB of objects of 1 KiB, written in the order of their keys: objects \
@@ -83,14 +83,14 @@ async fn start(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
             "{} s from a checkpoint of {:.2} GB; {warm:.1} s with its store; {}",
             range(&times, 1),
             gb(checkpoint.bytes),
-            site.peaks().1
+            store.peaks().1
         );
         let rate = objects.bytes() as f64 / 1e6 / median(times);
         push(table, "large_start", what, rate, (Comparison::AtLeast, 270.0, "MB/s"), note);
         anyhow::Ok(())
     };
     let result = run.await;
-    site.stop().await;
+    store.stop().await;
     result
 }
 
@@ -98,29 +98,30 @@ async fn count(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let objects = objects(plan, 10_000_000, 1024, false);
     // The renewals write almost twice as many bytes as the fill.
     let needs = Needs { memory: objects.bytes(), disk: [objects.bytes() * 3, objects.bytes() * 4] };
-    let site = Site::start(plan, "large_count", needs, CHECKPOINT_TAIL_BYTES).await?;
-    let result = renew(plan, &site, objects, table).await;
-    site.stop().await;
+    let store = LargeStore::start(plan, "large_count", needs, CHECKPOINT_TAIL_BYTES).await?;
+    let result = renew(plan, &store, objects, table).await;
+    store.stop().await;
     result
 }
 
 /// Fills the store, and renews the nodes' leases while it is compacted.
-async fn renew(plan: &Plan, site: &Site, objects: Objects, table: &mut Table) -> anyhow::Result<()> {
+async fn renew(plan: &Plan, store: &LargeStore, objects: Objects, table: &mut Table) -> anyhow::Result<()> {
     // This key puts the built-in partitions in force.
-    site.kv().await?.put(PutRequest { key: KUBERNETES_KEY.into(), ..Default::default() }).await?;
-    let ((), filled) = site.phase("fill", site.fill(objects, 0..objects.count)).await?;
+    store.adapter.client().kv.put(PutRequest { key: KUBERNETES_KEY.into(), ..Default::default() }).await?;
+    let ((), filled) = store.phase("fill", store.fill(objects, 0..objects.count)).await?;
     let (length, stop) = (RENEWALS_FOR * plan.large_percent / 100, Arc::new(AtomicBool::new(false)));
     let renewals = LoadPlan {
-        endpoints: vec![site.adapter.endpoint().to_string()],
+        endpoints: vec![store.adapter.endpoint().to_string()],
         rate: Some(RENEWALS_PER_SECOND),
         watchers: 0,
         warm_up: Duration::ZERO,
         stop: Some(stop.clone()),
         ..closed_loop(Profile::Leases, 1000, NODES, 0, length.as_secs())
     };
-    let (began, start) = (Instant::now(), site.journal.check_tail().await?.start);
+    let (began, start) = (Instant::now(), store.journal.check_tail().await?.start);
     let renewing = async { tokio::task::spawn_blocking(move || etcd_load::run(&renewals)).await? };
-    let both = site.phase("renewals", async { tokio::try_join!(renewing, compact(site, length / COMPACTIONS)) }).await;
+    let both =
+        store.phase("renewals", async { tokio::try_join!(renewing, compact(store, length / COMPACTIONS)) }).await;
     stop.store(true, Ordering::Relaxed);
     let ((outcome, sweeps), _) = both?;
 
@@ -137,11 +138,11 @@ async fn renew(plan: &Plan, site: &Site, objects: Objects, table: &mut Table) ->
         |name, what: &str, value, target, note| push(table, name, format!("the same: {what}"), value, target, note);
     let target = (Comparison::AtLeast, RENEWALS_PER_SECOND as f64 * 0.99, "/s");
     add("large_count_rate", "renewals answered", outcome.per_second, target, format!("{} in all", outcome.answers));
-    let (memory, peaks) = site.peaks();
+    let (memory, peaks) = store.peaks();
     add("large_count_memory", "peak of heap and tmpfs", gb(memory), (Comparison::Below, 9.0, "GB"), peaks);
     // Compare the lows, because a peak depends on whether a checkpoint happens to be under way.
     let lows = [0, 1, 2].map(|third| {
-        let (from, samples) = (began + length * third / 3, site.samples.borrow());
+        let (from, samples) = (began + length * third / 3, store.samples.borrow());
         let within = samples.iter().filter(|it| (from..from + length / 3).contains(&it.at));
         within.map(|it| gb(it.memory())).fold(f64::NAN, f64::min)
     });
@@ -150,13 +151,13 @@ async fn renew(plan: &Plan, site: &Site, objects: Objects, table: &mut Table) ->
     let (longest, note) = (sweeps.iter().copied().fold(0.0, f64::max), format!("{} s", range(&sweeps, 1)));
     add("large_count_sweep", "longest sweep, with forgetting", longest, (Comparison::Below, 60.0, "s"), note);
 
-    let checkpoint = site.newest_checkpoint().await?.context("no checkpoint was registered")?;
+    let checkpoint = store.newest_checkpoint().await?.context("no checkpoint was registered")?;
     let what = "entries after the newest checkpoint at the end, relative to its size (above 4, an alert fires)";
-    let registered = sum_of(&site.metrics().await, "adapter_checkpoints_registered_total");
+    let registered = sum_of(&store.metrics().await, "adapter_checkpoints_registered_total");
     let note = format!("{registered} checkpoints, the newest of {:.2} GB", gb(checkpoint.bytes));
     let tail = checkpoint.tail_bytes as f64 / checkpoint.bytes as f64;
     add("large_count_tail", what, tail, (Comparison::AtMost, 4.0, "x"), note);
-    let trimmed = site.journal.check_tail().await?.start.0 - start.0;
+    let trimmed = store.journal.check_tail().await?.start.0 - start.0;
     let (what, note) = ("entries trimmed during the renewals", format!("from position {start} on"));
     add("large_count_trimmed", what, trimmed as f64, (Comparison::AtLeast, 1.0, ""), note);
     Ok(())
@@ -164,19 +165,19 @@ async fn renew(plan: &Plan, site: &Site, objects: Objects, table: &mut Table) ->
 
 /// Compacts in the middle of each interval. Returns the seconds from the beginning of forgetting to the end of each
 /// sweep.
-async fn compact(site: &Site, every: Duration) -> anyhow::Result<Vec<f64>> {
-    let (mut kv, began, mut sweeps) = (site.kv().await?, Instant::now(), Vec::new());
+async fn compact(store: &LargeStore, every: Duration) -> anyhow::Result<Vec<f64>> {
+    let (mut kv, began, mut sweeps) = (store.adapter.client().kv, Instant::now(), Vec::new());
     for number in 0..COMPACTIONS {
         sleep_until(began + every * number + every / 2).await;
         let header = kv.range(RangeRequest { key: "x".into(), ..Default::default() }).await?.into_inner().header;
         let revision = header.map_or(0, |header| header.revision);
         // A short run may end its load before its last compactions.
-        if sum_of(&site.metrics().await, "adapter_swept_revision") >= revision as f64 {
+        if sum_of(&store.metrics().await, "adapter_swept_revision") >= revision as f64 {
             break;
         }
         kv.compact(CompactionRequest { revision, physical: false }).await.context("a compaction failed")?;
         let compacted = Instant::now();
-        while sum_of(&site.metrics().await, "adapter_swept_revision") < revision as f64 {
+        while sum_of(&store.metrics().await, "adapter_swept_revision") < revision as f64 {
             ensure!(compacted.elapsed() < SWEEP_MAX, "a sweep has not ended after {SWEEP_MAX:?}");
             sleep(Duration::from_millis(500)).await;
         }
@@ -193,23 +194,23 @@ async fn size(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let objects = objects(plan, 32_000_000_000 / 8192, 8192, true);
     let (bytes, half) = (objects.bytes(), objects.count / 2);
     let needs = Needs { memory: bytes * 45 / 100, disk: [bytes * 95 / 100, bytes * 120 / 100] };
-    let site = Site::start(plan, "large_size", needs, bytes * 495 / 1000).await?;
+    let store = LargeStore::start(plan, "large_size", needs, bytes * 495 / 1000).await?;
     let run = async {
-        let ((), first) = site.phase("fill, first half", site.fill(objects, 0..half)).await?;
-        let (older, _) = site.phase("first checkpoint", site.checkpoint_after(None)).await?;
-        let ((), second) = site.phase("fill, second half", site.fill(objects, half..objects.count)).await?;
+        let ((), first) = store.phase("fill, first half", store.fill(objects, 0..half)).await?;
+        let (older, _) = store.phase("first checkpoint", store.checkpoint_after(None)).await?;
+        let ((), second) = store.phase("fill, second half", store.fill(objects, half..objects.count)).await?;
         let filled = Instant::now();
-        let ((listed, slowest), took) = site.phase("list", site.list(objects, usize::MAX)).await?;
+        let ((listed, slowest), took) = store.phase("list", store.list(objects, usize::MAX)).await?;
         let what = format!("{} objects of 8 KiB in one adapter: bytes listed in pages of 500", objects.count);
         let [fill, took] = [first + second, took].map(|time| time.as_secs_f64());
         let note = format!("filled in {fill:.0} s, listed in {took:.0} s, slowest page {} ms", slowest.as_millis());
         push(table, "large_size_listed", what, gb(listed), (Comparison::AtLeast, gb(bytes), "GB"), note);
 
-        let (checkpoint, _) = site.phase("second checkpoint", site.checkpoint_after(Some(older))).await?;
+        let (checkpoint, _) = store.phase("second checkpoint", store.checkpoint_after(Some(older))).await?;
         let waited = filled.elapsed().as_secs_f64();
-        let warm = site.restart(objects, true).await?.as_secs_f64();
-        let cold = site.restart(objects, false).await?.as_secs_f64();
-        let (memory, peaks) = site.peaks();
+        let warm = store.restart(objects, true).await?.as_secs_f64();
+        let cold = store.restart(objects, false).await?.as_secs_f64();
+        let (memory, peaks) = store.peaks();
         let what = "the same, then a checkpoint and two starts: peak of heap and tmpfs".to_owned();
         let note = format!(
             "a checkpoint of {:.1} GB, {waited:.0} s after the fill, with {:.1} GB of entries after it; ready after \
@@ -228,6 +229,6 @@ async fn size(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         anyhow::Ok(())
     };
     let result = run.await;
-    site.stop().await;
+    store.stop().await;
     result
 }

@@ -8,14 +8,11 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use futures::{StreamExt, TryStreamExt, stream};
 use journal_client::{ReadJournal, Registered, RemoteJournal};
-use local_cluster::{Adapter, AdapterOptions, Cluster, Options, get, procfs, tempdir_in_memory};
-use proto::etcd::kv_client::KvClient;
+use local_cluster::{Adapter, Deployment, Options, procfs, tempdir_in_memory};
 use proto::etcd::{PutRequest, RangeRequest, RequestOp, TxnRequest, request_op};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
-use tonic::transport::Channel;
 
 use super::super::{Plan, print_step};
 
@@ -86,24 +83,18 @@ impl Sample {
     }
 }
 
-/// The processes come first, so that they end before their directories are removed.
-pub struct Site {
+/// A deployment with one adapter, and the samples of its use of memory and disk.
+pub struct LargeStore {
     pub adapter: Adapter,
-    cluster: Cluster,
+    deployment: Deployment,
     pub journal: RemoteJournal,
     pub samples: RefCell<Vec<Sample>>,
     /// Where the logs are kept after the run, without the ending of their names.
     logs: PathBuf,
-    _memory: TempDir,
-    disk: TempDir,
 }
 
 pub fn gb(bytes: u64) -> f64 {
     bytes as f64 / 1e9
-}
-
-fn flags(checkpoint_tail_bytes: u64) -> Vec<String> {
-    vec!["--quota-backend-bytes=-1".into(), format!("--checkpoint-tail-bytes={checkpoint_tail_bytes}")]
 }
 
 /// The space of everything in a directory. Ignores errors, because files come and go meanwhile.
@@ -116,9 +107,14 @@ fn bytes_in(dir: &Path) -> u64 {
     std::fs::read_dir(dir).into_iter().flatten().flatten().map(bytes).sum()
 }
 
-impl Site {
+impl LargeStore {
     /// Starts three nodes, or one if the disk is too small for three, and the adapter.
-    pub async fn start(plan: &Plan, name: &str, needs: Needs, checkpoint_tail_bytes: u64) -> anyhow::Result<Site> {
+    pub async fn start(
+        plan: &Plan,
+        name: &str,
+        needs: Needs,
+        checkpoint_tail_bytes: u64,
+    ) -> anyhow::Result<LargeStore> {
         let disk = plan.fresh(name)?;
         let memory = tempdir_in_memory().context("not enough memory for the adapter's store")?;
         let free_memory = procfs::available_bytes().unwrap_or(0).min(procfs::free_bytes(memory.path())?);
@@ -130,30 +126,22 @@ impl Site {
         let nodes = if free_disk >= 3 * most { 3 } else { 1 };
         let quota = most.min(free_disk);
         print_step(format!("journal nodes: {nodes}, each with at most {:.1} GB of disk", gb(quota)));
-        let (dir, node_flags) = (Some(disk.path().to_owned()), vec![format!("--disk-quota={quota}")]);
-        let cluster =
-            Cluster::start(Options { nodes: Some(nodes), dir, flags: node_flags, ..Options::default() }).await?;
-        cluster.create_adapters_journal().await?;
-        let adapter = Adapter::prepare(AdapterOptions {
-            name: "a1".into(),
-            home: disk.path().join("a1"),
-            store: Some(memory.path().join("a1")),
-            client_port: cluster.adapter_port(0, 0),
-            journal: cluster.endpoints(),
-            program: None,
-            flags: flags(checkpoint_tail_bytes),
-        })?;
-        adapter.start()?;
-        adapter.wait_ready(STEP_MAX).await?;
-        let (journal, logs) = (cluster.journal("kubernetes").await?, plan.dir.join(name));
-        Ok(Site { adapter, cluster, journal, samples: RefCell::default(), logs, _memory: memory, disk })
+        let nodes = Options { nodes: Some(nodes), flags: vec![format!("--disk-quota={quota}")], ..Options::default() };
+        let flags = ["--quota-backend-bytes=-1".into(), format!("--checkpoint-tail-bytes={checkpoint_tail_bytes}")];
+        let deployment =
+            Deployment::separate(1).below(&plan.dir).stores_in_memory().nodes(nodes).flags(flags).start().await?;
+        let (journal, logs) = (deployment.cluster().journal("kubernetes").await?, plan.dir.join(name));
+        Ok(LargeStore { adapter: deployment[0].clone(), deployment, journal, samples: RefCell::default(), logs })
     }
 
     /// Stops all processes, and keeps the logs, because a run is too long to repeat it for them.
     pub async fn stop(self) {
-        self.adapter.stop(Duration::from_secs(60)).await;
-        self.cluster.stop().await;
-        for (log, ending) in [(self.adapter.log(), "adapter.log"), (self.cluster.node(0).log(), "node.log")] {
+        if let Err(error) = self.deployment.stop().await {
+            print_step(format!("{error:#}"));
+        }
+        for (log, ending) in
+            [(self.adapter.log(), "adapter.log"), (self.deployment.cluster().node(0).log(), "node.log")]
+        {
             let kept = self.logs.with_extension(ending);
             if std::fs::copy(log, &kept).is_ok() {
                 print_step(format!("log kept in {}", kept.display()));
@@ -183,7 +171,7 @@ impl Site {
             sleep(Duration::from_secs(1)).await;
             self.sample();
             ensure!(procfs::available_bytes().is_none_or(|free| free > SPARE_BYTES), "the memory is running out");
-            ensure!(procfs::free_bytes(self.disk.path())? > SPARE_BYTES, "the disk is running out");
+            ensure!(procfs::free_bytes(self.deployment.dir())? > SPARE_BYTES, "the disk is running out");
             if printed.elapsed() >= PRINT_EVERY {
                 printed = Instant::now();
                 self.print(name, began.elapsed()).await;
@@ -193,7 +181,7 @@ impl Site {
 
     fn sample(&self) -> Sample {
         let heap = self.adapter.pids().into_iter().filter_map(procfs::anonymous_bytes).sum();
-        let (tmpfs, disk) = (bytes_in(&self.adapter.dir()), bytes_in(self.disk.path()));
+        let (tmpfs, disk) = (bytes_in(&self.adapter.data_dir()), bytes_in(self.deployment.dir()));
         let sample = Sample { at: Instant::now(), heap, tmpfs, disk };
         self.samples.borrow_mut().push(sample);
         sample
@@ -220,8 +208,7 @@ impl Site {
 
     /// The adapter's metrics page, or nothing if it does not answer.
     pub async fn metrics(&self) -> String {
-        let page = get(self.adapter.metrics_endpoint(), "/metrics", Duration::from_secs(5)).await;
-        page.map(|page| page.body).unwrap_or_default()
+        self.adapter.page("/metrics").await.map(|page| page.body).unwrap_or_default()
     }
 
     /// The most memory that the adapter has used, and a description of the run's peaks.
@@ -229,20 +216,15 @@ impl Site {
         let samples = self.samples.borrow();
         let peak = |of: fn(&Sample) -> u64| samples.iter().map(of).max().unwrap_or(0);
         let [heap, tmpfs, disk] = [peak(|it| it.heap), peak(|it| it.tmpfs), peak(|it| it.disk)].map(gb);
-        let nodes = self.cluster.nodes().len();
+        let nodes = self.deployment.cluster().nodes().len();
         let text = format!("peaks: heap {heap:.2} GB, tmpfs {tmpfs:.2} GB, disk {disk:.1} GB; journal nodes: {nodes}");
         (peak(Sample::memory), text)
-    }
-
-    pub async fn kv(&self) -> anyhow::Result<KvClient<Channel>> {
-        let client = KvClient::connect(format!("http://{}", self.adapter.endpoint())).await?;
-        Ok(client.max_decoding_message_size(usize::MAX))
     }
 
     /// Writes the objects with these numbers. Repeats a transaction that fails, because a journal with a full disk
     /// refuses writes until it is trimmed.
     pub async fn fill(&self, objects: Objects, numbers: std::ops::Range<u64>) -> anyhow::Result<()> {
-        let (kv, puts) = (self.kv().await?, TXN_PUTS.min(TXN_BYTES / objects.value_bytes));
+        let (kv, puts) = (self.adapter.client().kv, TXN_PUTS.min(TXN_BYTES / objects.value_bytes));
         let end = numbers.end;
         let write = |first: u64| {
             let (mut kv, txn, began) = (kv.clone(), objects.txn(first..end.min(first + puts)), Instant::now());
@@ -260,7 +242,7 @@ impl Site {
     /// Lists the objects in pages at one revision, as kube-apiserver does, and checks them. Stops after `pages_max`
     /// pages. Returns the bytes of the listed values, and the time of the slowest page.
     pub async fn list(&self, objects: Objects, pages_max: usize) -> anyhow::Result<(u64, Duration)> {
-        let mut kv = self.kv().await?;
+        let mut kv = self.adapter.client().kv;
         let (key, range_end) = ("/registry/pods/".into(), "/registry/pods0".into());
         let mut request = RangeRequest { key, range_end, limit: PAGE, ..Default::default() };
         let (mut listed, mut slowest) = (0, Duration::ZERO);
@@ -300,21 +282,17 @@ impl Site {
         bail!("no checkpoint after {STEP_MAX:?}; {}", self.adapter.log_end())
     }
 
-    /// Sets the adapter's `--checkpoint-tail-bytes`, from its next start on.
-    pub fn set_checkpoint_tail(&mut self, bytes: u64) {
-        self.adapter.set_flags(flags(bytes));
-    }
-
     /// Stops the adapter, and starts it again with or without its store. Returns the time from the start of the process
     /// to ready, and checks afterwards that it has all objects.
     pub async fn restart(&self, objects: Objects, keeps_store: bool) -> anyhow::Result<Duration> {
-        self.adapter.stop(Duration::from_secs(60)).await;
+        // An adapter that has to be killed starts from its last flush, and the time of that start counts.
+        let _ = self.adapter.stop().await;
         if !keeps_store {
-            std::fs::remove_dir_all(self.adapter.dir())?;
+            self.adapter.wipe()?;
         }
         let start = async {
             self.adapter.start()?;
-            self.adapter.wait_ready(STEP_MAX).await
+            self.adapter.wait_ready_within(STEP_MAX).await
         };
         let name = if keeps_store { "start with the store" } else { "start without the store" };
         let ((), took) = self.phase(name, start).await?;

@@ -1,0 +1,439 @@
+//! The product as an operator installs it, with real processes on this machine. It has two shapes:
+//!
+//! - *separate*: journal nodes, and adapters that use them;
+//! - *members*: a cluster of the program `etcd`, in which any member may be stock etcd.
+//!
+//! ```no_run
+//! # async fn example() -> anyhow::Result<()> {
+//! # use local_cluster::Deployment;
+//! for setup in [Deployment::separate(2), Deployment::members(3)] {
+//!     let deployment = setup.start().await?;
+//!     let recorder = deployment.record();
+//!     deployment[0].kill9();
+//!     deployment[0].restart().await?;
+//!     recorder.check(&deployment).await?;
+//! }
+//! # Ok(())
+//! # }
+//! ```
+
+use std::net::SocketAddr;
+use std::ops::Deref;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use tempfile::TempDir;
+
+use crate::cluster::{Cluster, Options};
+use crate::members::{Engine, Program, Stock};
+use crate::ports::{NODES_MAX, Ports, local};
+use crate::process::{remove_variables, sibling_program};
+use crate::procfs;
+use crate::recorder::{Recorder, Workload};
+use crate::server::{Client, Server};
+use crate::tls::{CLIENT, CertificateFiles, certificate_files, issue};
+use crate::tool::Running;
+use crate::zones::Border;
+
+/// A directory in memory (tmpfs) for adapters' stores. Memory is enough, because a store is never synced and need not
+/// survive a restart of the machine.
+const MEMORY_DIR: &str = "/dev/shm";
+/// `MEMORY_DIR` is used only if it has at least this many free bytes. A container's /dev/shm often has only 64 MiB,
+/// which is too small for a store.
+const MEMORY_MIN: u64 = 1 << 30;
+
+/// Creates a temporary directory in memory for adapters' stores, or returns `None` if there is not enough space. The
+/// directory is removed when it is dropped.
+pub fn tempdir_in_memory() -> Option<TempDir> {
+    if procfs::free_bytes(Path::new(MEMORY_DIR)).ok()? < MEMORY_MIN {
+        return None;
+    }
+    tempfile::Builder::new().prefix("etcd-adapter-").tempdir_in(MEMORY_DIR).ok()
+}
+
+/// Describes a deployment. It begins with [`Deployment::separate`], [`Deployment::ephemeral`] or
+/// [`Deployment::members`], and ends with [`Setup::start`] or [`Setup::prepare`].
+#[derive(Debug, Clone, Default)]
+#[must_use]
+pub struct Setup {
+    has_members: bool,
+    /// The journal nodes of the separate shape.
+    nodes: Option<Options>,
+    servers: usize,
+    flags: Vec<String>,
+    variables: Vec<(String, String)>,
+    tls: bool,
+    zones: Option<Duration>,
+    stock: Option<Stock>,
+    parent: Option<PathBuf>,
+    stores_in_memory: bool,
+}
+
+impl Setup {
+    /// Configures the journal nodes of the separate shape.
+    pub fn nodes(self, options: Options) -> Setup {
+        Setup { nodes: Some(options), ..self }
+    }
+
+    /// Adds flags for every server, each as `--name=value`. They replace the default flags of the same name.
+    pub fn flags(mut self, flags: impl IntoIterator<Item = impl Into<String>>) -> Setup {
+        self.flags.extend(flags.into_iter().map(Into::into));
+        self
+    }
+
+    /// Adds an environment variable for every server.
+    pub fn variable(mut self, name: &str, value: &str) -> Setup {
+        self.variables.push((name.into(), value.into()));
+        self
+    }
+
+    /// TLS as kubeadm sets it up: one authority, and every connection needs certificates on both sides.
+    pub fn tls(self) -> Setup {
+        Setup { tls: true, ..self }
+    }
+
+    /// Puts each member, or each node with the adapter of its number, into a zone of its own. Clients are not delayed.
+    pub fn zones(self, round_trip: Duration) -> Setup {
+        Setup { zones: Some(round_trip), ..self }
+    }
+
+    /// What [`Program::Stock`] runs. It is also installed beside our program, as `etcd.stock` and `etcdutl`.
+    pub fn stock(self, stock: Stock) -> Setup {
+        Setup { stock: Some(stock), ..self }
+    }
+
+    /// Where the deployment's directory is created. The default is the system's temporary directory.
+    pub fn below(self, parent: &Path) -> Setup {
+        Setup { parent: Some(parent.to_owned()), ..self }
+    }
+
+    /// Puts the adapters' data directories into memory, as in production.
+    pub fn stores_in_memory(self) -> Setup {
+        Setup { stores_in_memory: true, ..self }
+    }
+
+    /// Starts everything, and waits until it is ready.
+    pub async fn start(self) -> anyhow::Result<Deployment> {
+        let deployment = self.prepare().await?;
+        deployment.start().await?;
+        Ok(deployment)
+    }
+
+    /// Like `start`, with members that run `program`.
+    pub async fn start_as(self, program: Program) -> anyhow::Result<Deployment> {
+        let deployment = self.prepare().await?;
+        deployment.iter().try_for_each(|member| member.install(program))?;
+        deployment.start().await?;
+        Ok(deployment)
+    }
+
+    /// Creates directories, ports and certificates. Starts nothing, so that the caller can configure single servers.
+    pub async fn prepare(self) -> anyhow::Result<Deployment> {
+        let parent = self.parent.clone().unwrap_or_else(std::env::temp_dir);
+        std::fs::create_dir_all(&parent).with_context(|| format!("cannot create {}", parent.display()))?;
+        let dir = tempfile::Builder::new().prefix("deployment-").tempdir_in(parent)?;
+        let memory = self.stores_in_memory.then(|| tempdir_in_memory().context("not enough memory for the stores"));
+        let names: Vec<_> = (0..NODES_MAX.into()).filter(|_| self.tls).map(|number| self.name(number)).collect();
+        let (cluster, tls) = if let Some(mut options) = self.nodes.clone() {
+            options.dir.get_or_insert_with(|| dir.path().to_owned());
+            options.zones = self.zones;
+            options.tls |= self.tls;
+            options.extra_clients.extend(names);
+            let cluster = Cluster::prepare(options).await?;
+            let tls = cluster.tls_dir();
+            (Some(cluster), tls)
+        } else if self.tls {
+            issue(&dir.path().join("tls"), &names.iter().map(String::as_str).collect::<Vec<_>>())?;
+            (None, Some(dir.path().join("tls")))
+        } else {
+            (None, None)
+        };
+        let mut deployment = Deployment {
+            servers: Vec::new(),
+            cluster,
+            borders: Vec::new(),
+            setup: self,
+            tls,
+            tools: AtomicUsize::new(0),
+            spare_ports: AtomicUsize::new(1),
+            ports: Ports::claim()?,
+            memory: memory.transpose()?,
+            dir,
+        };
+        for _ in 0..deployment.setup.servers {
+            deployment.add()?;
+        }
+        for member in deployment.iter().filter(|_| deployment.setup.has_members) {
+            member.set_flag("initial-cluster", &deployment.initial_cluster());
+            member.set_flag("initial-cluster-state", "new");
+        }
+        Ok(deployment)
+    }
+
+    fn name(&self, number: usize) -> String {
+        if self.has_members { format!("m{number}") } else { format!("a{}", number + 1) }
+    }
+}
+
+/// The servers of etcd's API, as a slice, and the journal nodes below them. Dropping it kills all processes. If a test
+/// fails, it also prints the ends of the servers' logs, and keeps its directory.
+#[derive(Debug)]
+pub struct Deployment {
+    servers: Vec<Server>,
+    cluster: Option<Cluster>,
+    /// The zones of members. The zones of nodes belong to `cluster`.
+    borders: Vec<Border>,
+    setup: Setup,
+    /// The directory of the certificates, if any process uses TLS.
+    tls: Option<PathBuf>,
+    /// The number of commands that were spawned.
+    tools: AtomicUsize,
+    /// The number of spare ports that are taken. The first is the archiver's.
+    spare_ports: AtomicUsize,
+    ports: Ports,
+    /// The last fields, so that the directories are removed after everything else is dropped.
+    memory: Option<TempDir>,
+    dir: TempDir,
+}
+
+impl Deployment {
+    /// Three journal nodes, and the adapters `a1`, `a2` and so on. Without adapters the nodes get no journal, so that
+    /// the caller can import or restore into them.
+    pub fn separate(adapters: usize) -> Setup {
+        Setup { servers: adapters, nodes: Some(Options::default()), ..Setup::default() }
+    }
+
+    /// One adapter with `--ephemeral`, which keeps all data in its own process, and needs no nodes.
+    pub fn ephemeral() -> Setup {
+        Setup { servers: 1, ..Setup::default() }
+    }
+
+    /// The members `m0`, `m1` and so on.
+    pub fn members(count: usize) -> Setup {
+        Setup { servers: count, has_members: true, ..Setup::default() }
+    }
+
+    /// Starts a prepared deployment, and waits until it is ready.
+    pub async fn start(&self) -> anyhow::Result<()> {
+        if let Some(cluster) = &self.cluster {
+            cluster.start_initial_members(|_| {}).await?;
+            if !self.is_empty() {
+                cluster.create_adapters_journal().await?;
+            }
+        }
+        for (number, server) in self.iter().enumerate() {
+            server.start()?;
+            if let (Some(cluster), Some(pid)) = (&self.cluster, server.pid()) {
+                cluster.admit(number, pid);
+            }
+        }
+        self.wait_ready().await
+    }
+
+    /// Prepares one more server, without starting it. A member gets `--initial-cluster-state=existing`, and all members
+    /// so far in `--initial-cluster`; the caller makes the `MemberAdd` call.
+    pub fn add(&mut self) -> anyhow::Result<Server> {
+        let (setup, number) = (&self.setup, self.len());
+        let (name, port) = (setup.name(number), self.ports.of(number, 0));
+        let server = if setup.has_members {
+            Server::member(&name, self.dir(), port, setup.stock.as_ref())?
+        } else {
+            Server::adapter(&name, self.dir(), port, &self.journal_endpoints())?
+        };
+        self.servers.push(server.clone());
+        if let Some(dir) = self.tls.as_ref().filter(|_| setup.tls) {
+            server.use_tls(dir);
+        }
+        if let Some(memory) = &self.memory {
+            server.set_flag("data-dir", &memory.path().join(&name).to_string_lossy());
+        }
+        if setup.has_members {
+            server.set_flag("initial-cluster", &self.initial_cluster());
+            server.set_flag("initial-cluster-state", "existing");
+            if let Some(round_trip) = setup.zones {
+                let inside = local(self.ports.of(number, 3));
+                self.borders.push(Border::start(server.peer_endpoint(), inside, round_trip)?);
+                let url = server.peer_url().replace(&server.peer_endpoint().to_string(), &inside.to_string());
+                server.set_flag("listen-peer-urls", &url);
+            }
+        } else if let Some(cluster) = &self.cluster {
+            let files = cluster.certificate_files(if setup.tls { &name } else { CLIENT });
+            server.set_flags(files.iter().flat_map(CertificateFiles::journal_flags));
+        }
+        server.set_flags(&setup.flags);
+        setup.variables.iter().for_each(|(name, value)| server.set_variable(name, value));
+        Ok(server)
+    }
+
+    /// Waits until every process that was started, and was not stopped or killed by the caller, is ready.
+    pub async fn wait_ready(&self) -> anyhow::Result<()> {
+        if let Some(cluster) = &self.cluster {
+            cluster.wait_ready().await?;
+        }
+        for server in self.started() {
+            server.wait_ready().await?;
+        }
+        Ok(())
+    }
+
+    /// Stops the servers, and then the nodes. Fails if a process has to be killed, or if our program reports an error.
+    pub async fn stop(&self) -> anyhow::Result<()> {
+        for server in self.started() {
+            let status = server.stop().await?;
+            // Stock etcd ends by the signal that asked it to stop.
+            let is_clean = server.is_stock() || status.is_some_and(|status| status.success());
+            ensure!(is_clean, "{} ended with {status:?}; {}", server.name(), server.log_end());
+        }
+        if let Some(cluster) = &self.cluster {
+            let killed = cluster.stop().await;
+            ensure!(killed.is_empty(), "these nodes did not stop in time and were killed: {}", killed.join(", "));
+        }
+        Ok(())
+    }
+
+    fn started(&self) -> impl Iterator<Item = &Server> {
+        self.iter().filter(|server| server.pid().is_some())
+    }
+
+    /// The servers' addresses for clients.
+    pub fn endpoints(&self) -> Vec<String> {
+        self.iter().map(|server| server.endpoint().to_string()).collect()
+    }
+
+    /// The addresses of the journal nodes. A member's node listens at the member's peer port.
+    pub fn journal_endpoints(&self) -> Vec<String> {
+        let members = self.iter().filter(|_| self.setup.has_members).map(|member| member.peer_endpoint().to_string());
+        self.cluster.iter().flat_map(Cluster::endpoints).chain(members).collect()
+    }
+
+    /// A client of server `number`.
+    pub fn client(&self, number: usize) -> Client {
+        self[number].client()
+    }
+
+    /// Starts to write through all servers, with the default [`Workload`].
+    pub fn record(&self) -> Recorder {
+        Recorder::start(self, Workload::default())
+    }
+
+    /// Sets a variable for all servers, from their next start on.
+    pub fn set_variable(&self, name: &str, value: &str) {
+        self.iter().for_each(|server| server.set_variable(name, value));
+    }
+
+    /// A directory for the caller's own files. The certificates are in `tls/`.
+    pub fn dir(&self) -> &Path {
+        self.dir.path()
+    }
+
+    /// The path of `name` in [`Deployment::dir`], as an argument for a command.
+    pub fn path(&self, name: &str) -> String {
+        self.dir().join(name).display().to_string()
+    }
+
+    /// An address for a program of the caller. No other process on this machine gets it.
+    pub fn spare_address(&self) -> SocketAddr {
+        self.spare(self.spare_ports.fetch_add(1, Ordering::Relaxed))
+    }
+
+    /// The last five of each server's ten ports are spare.
+    fn spare(&self, index: usize) -> SocketAddr {
+        local(self.ports.of(index / 5, 5 + index as u16 % 5))
+    }
+
+    /// A command line of our tool `program`, which is `etcd-adapter` or `journal`. Its environment names the journal
+    /// nodes and a certificate for them, as an operator's shell does.
+    pub fn tool(&self, program: &str, args: &[&str]) -> Command {
+        let mut command = Command::new(sibling_program(program).expect("the deployment's programs are built"));
+        remove_variables(&mut command, "JOURNAL_");
+        command.args(args).env("JOURNAL_ENDPOINTS", self.journal_endpoints().join(","));
+        if let Some(dir) = &self.tls {
+            // Only peers reach the node of a member.
+            let name = if self.setup.has_members { self[0].name() } else { CLIENT };
+            let CertificateFiles { ca, cert, key } = certificate_files(dir, name);
+            command.env("JOURNAL_CA_FILE", ca).env("JOURNAL_CERT_FILE", cert).env("JOURNAL_KEY_FILE", key);
+        }
+        command
+    }
+
+    /// Starts a command in the background, with its output in a file of [`Deployment::dir`].
+    pub fn spawn(&self, command: Command) -> anyhow::Result<Running> {
+        let number = self.tools.fetch_add(1, Ordering::Relaxed);
+        Running::start(command, self.dir().join(format!("tool-{number}.log")))
+    }
+
+    /// Starts the archiver, with more flags. It writes to [`Deployment::archive`].
+    pub fn archiver(&self, flags: &[&str]) -> anyhow::Result<Running> {
+        let listen = format!("--metrics-listen={}", self.archiver_metrics());
+        let args = ["archive", "run", "--to", &self.archive(), "--work-dir", &self.path(""), &listen];
+        self.spawn(self.tool("etcd-adapter", &[&args, flags].concat()))
+    }
+
+    pub fn archive(&self) -> String {
+        self.path("archive")
+    }
+
+    /// The address of the archiver's metrics.
+    pub fn archiver_metrics(&self) -> SocketAddr {
+        self.spare(0)
+    }
+}
+
+/// The calls that only the separate shape has.
+impl Deployment {
+    pub fn has_nodes(&self) -> bool {
+        self.cluster.is_some()
+    }
+
+    /// The journal nodes. Panics in another shape.
+    pub fn cluster(&self) -> &Cluster {
+        self.cluster.as_ref().expect("only the separate shape has nodes of its own")
+    }
+}
+
+/// The calls that only members have.
+impl Deployment {
+    /// All members, in the format of `--initial-cluster`.
+    pub fn initial_cluster(&self) -> String {
+        let each = self.iter().map(|member| format!("{}={}", member.name(), member.peer_url()));
+        each.collect::<Vec<_>>().join(",")
+    }
+
+    /// Like `wait_ready`, until this engine serves.
+    pub async fn wait_engine(&self, engine: Engine) -> anyhow::Result<()> {
+        for member in self.started() {
+            member.wait_engine(engine).await?;
+        }
+        Ok(())
+    }
+
+    /// A rolling change: restarts one member after the other as `program`, each when the previous one is ready.
+    pub async fn replace_all(&self, program: Program) -> anyhow::Result<()> {
+        for member in self.iter() {
+            member.replace(program).await.with_context(|| format!("cannot replace {}", member.name()))?;
+        }
+        Ok(())
+    }
+}
+
+impl Deref for Deployment {
+    type Target = [Server];
+
+    fn deref(&self) -> &[Server] {
+        &self.servers
+    }
+}
+
+impl Drop for Deployment {
+    fn drop(&mut self) {
+        self.iter().for_each(Server::kill9);
+        if std::thread::panicking() {
+            self.iter().for_each(|server| println!("{}", server.log_end()));
+            println!("the deployment's directory is kept: {}", self.dir().display());
+            self.dir.disable_cleanup(true);
+        }
+    }
+}
