@@ -123,10 +123,30 @@ impl ProcessSlot {
 /// puts test binaries one level below the other binaries.
 pub fn sibling_program(name: &str) -> anyhow::Result<PathBuf> {
     let this = std::env::current_exe().context("cannot find the path of this program")?;
+    if this.parent().is_some_and(|dir| dir.ends_with("deps")) && std::env::var_os("PROGRAMS_ARE_BUILT").is_none() {
+        static BUILT: std::sync::OnceLock<bool> = std::sync::OnceLock::new();
+        let profile_dir = this.ancestors().nth(2).context("a test has no build directory")?;
+        anyhow::ensure!(*BUILT.get_or_init(|| build_programs(profile_dir)), "`cargo build --workspace --bins` failed");
+    }
     let found = this.ancestors().skip(1).take(2).map(|dir| dir.join(name)).find(|path| path.is_file());
     found.with_context(|| {
-        format!("there is no {name} next to {}: build it first (cargo build --workspace --all-targets)", this.display())
+        format!("there is no {name} next to {}: build it first (cargo build --workspace --bins)", this.display())
     })
+}
+
+/// Builds the programs for a test, because `cargo test -p CRATE` builds only that crate's own. The test would find no
+/// other program, or an old one. Returns false if the build has failed.
+fn build_programs(profile_dir: &Path) -> bool {
+    // Without this variable, the test was not started by cargo.
+    let Some(cargo) = std::env::var_os("CARGO") else { return true };
+    let mut command = Command::new(cargo);
+    command.args(["build", "--quiet", "--workspace", "--bins", "--target-dir"]);
+    command.args(profile_dir.parent()).args(profile_dir.ends_with("release").then_some("--release"));
+    // Cargo has set these for the test. Some build scripts read them, and would run again.
+    for prefix in ["CARGO_PKG_", "CARGO_MANIFEST_", "OUT_DIR"] {
+        remove_variables(&mut command, prefix);
+    }
+    command.status().is_ok_and(|status| status.success())
 }
 
 /// Keeps `command` from inheriting the environment variables whose names begin with `prefix`.

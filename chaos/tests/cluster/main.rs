@@ -1,8 +1,8 @@
 //! Clusters of real processes under load, with every kind of fault that a machine can have. Afterwards each
 //! test checks that all clients got correct answers.
 //!
-//! Each file tests one topic, and all files are compiled into one test binary. `make test-all` runs one test at a
-//! time, because they measure times, and more would compete for the same cores.
+//! Each file tests one topic, and all files are compiled into one test binary. A test that measures times must be
+//! listed in `.config/nextest.toml`, so that `make test-all` runs no other test beside it.
 
 // `unwrap` is the clearest way for a test to fail.
 #![allow(clippy::unwrap_used)]

@@ -96,26 +96,31 @@ fn must_be_found(what: &str, cases: u64, wrap_fs: super::machine::FsWrapper) {
 }
 
 #[test]
+#[ignore = "tests the crash cases themselves: make test-all runs it"]
 fn acknowledging_what_was_never_synced_is_found() {
     must_be_found("nothing is ever synced", 50, lying::<0>);
 }
 
 #[test]
+#[ignore = "tests the crash cases themselves: make test-all runs it"]
 fn rotating_without_syncing_the_directory_is_found() {
     must_be_found("the directory is not synced when a segment begins", 200, lying::<1>);
 }
 
 #[test]
+#[ignore = "tests the crash cases themselves: make test-all runs it"]
 fn retrying_a_failed_sync_is_found() {
     must_be_found("a failed sync is tried again", 400, lying::<2>);
 }
 
 #[test]
+#[ignore = "tests the crash cases themselves: make test-all runs it"]
 fn reading_the_start_from_the_page_cache_is_found() {
     must_be_found("cached pages are trusted at the start", 5000, lying::<3>);
 }
 
 #[test]
+#[ignore = "tests the crash cases themselves: make test-all runs it"]
 fn syncing_before_the_write_instead_of_after_it_is_found() {
     must_be_found("the sync comes before its write", 50, lying::<4>);
 }
