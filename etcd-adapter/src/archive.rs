@@ -8,16 +8,15 @@ use anyhow::Context;
 use clap::{Args, Subcommand};
 use etcd_recovery::archive::as_of::AsOf;
 use etcd_recovery::archive::copy::Copier;
-use etcd_recovery::archive::journal::ArchivedJournal;
-use etcd_recovery::archive::moment::{End, Moment, end_in_archive, end_in_journal, time};
+use etcd_recovery::archive::moment::{Moment, time};
 use etcd_recovery::archive::store::Archive;
 use etcd_recovery::metrics;
 use etcd_recovery::rehearsal::verify;
-use etcd_recovery::restore::{choose, env, ephemeral};
+use etcd_recovery::restore::{Past, choose, env, ephemeral};
 use etcd_recovery::transfer::{unless_stopped, until_stopped};
 use etcd_replica::config::Journal as JournalConfig;
 use etcd_server::adapter::Adapter;
-use journal_client::{Cluster, Description, Error, Journal, ReadJournal, Settings, TcpConnector};
+use journal_client::{Cluster, Journal, Settings, TcpConnector};
 use journal_service::values::duration;
 use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
@@ -218,17 +217,6 @@ async fn until_restorable(archive: &Archive, name: &str, every: Duration) {
     }
 }
 
-/// A journal that ends at a moment.
-pub struct Past {
-    pub journal: Arc<dyn ReadJournal>,
-    pub end: End,
-    /// The journal's description, with its checkpoints. Whenever a replay reaches the position of one of these
-    /// checkpoints, the replayed state is compared with that checkpoint.
-    pub history: Description,
-    /// The highest generation in the archive, or the journal's own.
-    pub generation_max: u64,
-}
-
 /// Opens an archive or a running journal. `journal` says how to reach the latter.
 pub async fn open(
     from: &str,
@@ -238,39 +226,11 @@ pub async fn open(
     let moment = when.at.unwrap_or(Moment::Newest);
     if let Some(name) = from.strip_prefix(JOURNAL_PREFIX) {
         let journal = JournalConfig { name: name.parse()?, ..journal()? };
-        let opened = async {
-            let running: Arc<dyn Journal> = Arc::new(connect(&journal)?.journal(&journal.name).await?);
-            anyhow::Ok((end_in_journal(&*running, moment).await?, running))
-        };
-        let (end, running) = opened.await.map_err(|error| match error.downcast_ref() {
-            Some(Error::Unavailable(_)) => error.context(
-                "no majority of the source's nodes answers. If they use TLS, pass the --journal-*-file flags. If a \
-                 majority is lost for good, run `etcd-adapter rebuild` (see lost-majority.md)",
-            ),
-            _ => error,
-        })?;
-        let journal = AsOf::new(running, end.until).await?;
-        let history = journal.describe().await?;
-        return Ok(Past { journal: Arc::new(journal), end, generation_max: history.generation, history });
+        return Past::of_journal(&connect(&journal)?, &journal.name, moment).await;
     }
-    let archive = Archive::open(from)?;
-    let timelines: Vec<_> = archive.timelines().await?.into_iter().map(|(timeline, _)| timeline).collect();
-    let (timeline, contents) = match &when.timeline {
-        Some(name) => {
-            let named = timelines.iter().find(|timeline| timeline.to_string() == *name);
-            let timeline = *named.context("the archive lacks this timeline: see `etcd-adapter archive list`")?;
-            (timeline, archive.contents(timeline).await?)
-        }
-        None => choose(&archive, journal().ok().as_ref().map(|journal| journal.name.as_str()), moment).await?,
-    };
-    let opened = async {
-        let end = end_in_archive(&archive, &contents, moment).await?;
-        anyhow::Ok((end, ArchivedJournal::open(&archive, timeline, end.until).await?))
-    };
-    let advice = || format!("cannot restore {moment} of the timeline {timeline} (--timeline chooses another)");
-    let (end, (journal, history)) = opened.await.with_context(advice)?;
-    let generation_max = timelines.iter().map(|timeline| timeline.generation).max().unwrap_or_default();
-    Ok(Past { journal: Arc::new(journal), end, history, generation_max })
+    let name = journal().ok().map(|journal| journal.name);
+    let name = name.as_ref().map(|name| name.as_str());
+    Past::of_archive(&Archive::open(from)?, when.timeline.as_deref(), name, moment).await
 }
 
 async fn list(archive: &Archive) -> anyhow::Result<()> {

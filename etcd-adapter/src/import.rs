@@ -99,24 +99,17 @@ pub async fn read(source: &Path, wal_dir: Option<PathBuf>, work: &Path) -> anyho
         "a member's database file lacks the latest writes: pass the data directory, which also contains the WAL"
     );
     let database = if is_member { member.join("snap/db") } else { source.to_owned() };
-    let reader = Reader::open(&database).with_context(|| format!("cannot read {}", database.display()))?;
+    let mut reader = Reader::open(&database).with_context(|| format!("cannot read {}", database.display()))?;
     let log: Option<Tail<BufReader<File>>> = if is_member {
         let dir = wal_dir.unwrap_or_else(|| member.join("wal"));
         Some(Tail::open(&dir, &reader).with_context(|| format!("cannot read {}", dir.display()))?)
     } else {
         None
     };
-    let content = read_database(reader, log, std::fs::metadata(&database)?.len(), work).await;
-    content.with_context(|| format!("cannot read {}", source.display()))
-}
-
-/// Reads a database of `bytes` bytes into a new store in `work`, and shows the progress.
-pub async fn read_database(
-    mut reader: Reader<File>,
-    log: Option<Tail<BufReader<File>>>,
-    bytes: u64,
-    work: &Path,
-) -> anyhow::Result<Content> {
-    let (store, mut line) = (Store::rocks(work, &RocksOptions::default())?, Line::new("read", bytes));
-    Content::read(&mut reader, log, store, &mut |rows, bytes| line.show(rows, bytes)).await
+    let bytes = std::fs::metadata(&database)?.len();
+    let reading = async {
+        let (store, mut line) = (Store::rocks(work, &RocksOptions::default())?, Line::new("read", bytes));
+        Content::read(&mut reader, log, store, &mut |rows, bytes| line.show(rows, bytes)).await
+    };
+    reading.await.with_context(|| format!("cannot read {}", source.display()))
 }

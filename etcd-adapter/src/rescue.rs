@@ -1,22 +1,11 @@
-//! Fetches a snapshot from the furthest of some running adapters. This needs no journal, and so no majority.
-//!
-//! An adapter answers a write only after it has applied it. So the furthest of all adapters has every acknowledged
-//! write, unless it was killed and has lost the unflushed end of its store. Its status then names a later position.
+//! How commands reach running adapters through their client ports.
 
-use std::fs::File;
-use std::path::Path;
 use std::sync::Arc;
 
-use anyhow::{Context, ensure};
-use etcd_recovery::transfer::Line;
 use etcd_recovery::transfer::remote::{Dialer, log_in};
 pub use etcd_recovery::transfer::remote::{call, request};
-use futures::future::join_all;
 use journal_client::TcpConnector;
 use journal_client::transport::Channel;
-use proto::Position;
-use proto::etcd::StatusRequest;
-use proto::etcd::maintenance_client::MaintenanceClient;
 use tonic::metadata::AsciiMetadataValue;
 
 use crate::ask::Certificates;
@@ -40,77 +29,7 @@ pub fn names_adapters(from: &str) -> bool {
     })
 }
 
-/// An adapter that has answered.
-struct Asked<'a> {
-    url: &'a str,
-    cluster: u64,
-    revision: i64,
-    /// The next position to apply.
-    position: u64,
-    /// The journal had entries below this position, as far as the adapter knows.
-    known: u64,
-}
-
-/// A snapshot in a file without a name, which the kernel deletes when the process ends.
-pub struct Fetched {
-    pub file: File,
-    pub url: String,
-    /// The revision that the adapter reported before it sent the snapshot.
-    pub revision: i64,
-    /// The adapters that could not be asked.
-    pub silent: Vec<String>,
-    /// The highest position that an adapter knows of beyond its store.
-    pub known: Position,
-}
-
 impl Access {
-    /// Asks all adapters, prints their answers, and saves the snapshot of the furthest in `work`.
-    pub async fn fetch(&self, urls: &str, work: &Path) -> anyhow::Result<Fetched> {
-        let (mut asked, mut silent) = (Vec::new(), Vec::new());
-        for (url, answer) in urls.split(',').zip(join_all(urls.split(',').map(|url| self.ask(url))).await) {
-            match answer {
-                Ok(answer) => {
-                    println!("{url} is at revision {}, position {}.", answer.revision, answer.position);
-                    asked.push(answer);
-                }
-                Err(error) => {
-                    println!("{url} could not be asked: {error:#}");
-                    silent.push(url.to_owned());
-                }
-            }
-        }
-        ensure!(
-            asked.windows(2).all(|pair| pair[0].cluster == pair[1].cluster),
-            "these adapters belong to different clusters: name only those of the cluster that you want back"
-        );
-        let known = Position(asked.iter().filter(|it| it.known > it.position).map(|it| it.known).max().unwrap_or(0));
-        // Compare revisions first, because positions begin anew with each restore, while revisions only rise.
-        let furthest = asked.into_iter().max_by_key(|it| (it.revision, it.position));
-        let furthest = furthest.context("no adapter could be asked")?;
-        // If the transfer fails, do not fall back to another adapter, because that one may lack acknowledged writes.
-        let file = self.save(furthest.url, work).await;
-        let file = file.with_context(|| format!("cannot get a snapshot from {}", furthest.url))?;
-        Ok(Fetched { file, url: furthest.url.to_owned(), revision: furthest.revision, silent, known })
-    }
-
-    async fn ask<'a>(&self, url: &'a str) -> anyhow::Result<Asked<'a>> {
-        let channel = self.channel(url)?;
-        let token = self.log_in(channel.clone()).await?;
-        let mut client = MaintenanceClient::new(channel);
-        let status = call(client.status(request(StatusRequest {}, &token))).await?;
-        let header = status.header.context("its status has no header")?;
-        let (cluster, revision) = (header.cluster_id, header.revision);
-        let (position, known) = (status.raft_applied_index.saturating_add(1), status.raft_index.saturating_add(1));
-        Ok(Asked { url, cluster, revision, position, known })
-    }
-
-    async fn save(&self, url: &str, work: &Path) -> anyhow::Result<File> {
-        let ((address, dialer), mut file, mut line) = (self.dialer(url)?, tempfile::tempfile_in(work)?, None);
-        let mut show = |bytes, total| line.get_or_insert_with(|| Line::new("received", total)).show(0, bytes);
-        dialer.save(address, &mut file, &mut show).await?;
-        Ok(file)
-    }
-
     /// The address in a URL, and how to reach it.
     pub fn dialer<'a>(&self, url: &'a str) -> anyhow::Result<(&'a str, Dialer)> {
         let (address, tls) = self.certificates.address(url)?;

@@ -8,22 +8,19 @@ use std::io::BufWriter;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
-use etcd_file::Reader;
-use etcd_recovery::archive::moment::time;
 use etcd_recovery::archive::store::Archive;
-use etcd_recovery::restore::{env, restore};
+use etcd_recovery::restore::{self, env, read_furthest, read_store};
 use etcd_recovery::transfer::{Content, Destination, Line, unless_stopped};
 use etcd_recovery::work::WorkDir;
 use etcd_replica::boot::{is_data_directory, read_stopped};
 use etcd_replica::config::LoadError;
 use etcd_replica::failover::served;
 use journal_client::FillingKind;
-use proto::Position;
 
-use crate::archive::{JOURNAL_PREFIX, Past, When, connect, open};
+use crate::archive::{JOURNAL_PREFIX, When, connect, open};
 use crate::flags::{JournalFlags, Work};
 use crate::import;
-use crate::rescue::{Access, Fetched, names_adapters};
+use crate::rescue::{Access, names_adapters};
 
 #[derive(clap::Args)]
 #[command(
@@ -89,9 +86,13 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
         ensure!(!file.exists(), "{} exists already", file.display());
     }
     let kind = args.kind()?;
-    if let Some(file) = &args.file {
+    let read = async {
         let work = args.work.begin()?;
         let content = unless_stopped(args.read(kind, work.path())).await?;
+        anyhow::Ok((work, content))
+    };
+    if let Some(file) = &args.file {
+        let (_work, content) = read.await?;
         if args.dry_run {
             println!("{DRY_RUN}");
             return Ok(());
@@ -102,29 +103,15 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
     let (name, filling) = (&journal.name, if args.replace { FillingKind::Replacement } else { FillingKind::Copy });
     let destination = Destination::new(connect(&journal)?, name.clone(), filling);
     // A dry run reads the source first, so that an operator can compare sources before the new nodes run.
-    if !args.dry_run {
-        destination.check().await?;
-    }
-    let work = args.work.begin()?;
-    let mut content = unless_stopped(args.read(kind, work.path())).await?;
-    let print = &mut |line| println!("{line}");
     if args.dry_run {
+        let (_work, content) = read.await?;
         let replaced = destination.check().await?;
         destination.check_name(&content).await?;
-        destination.report_loss(&content, replaced.as_ref(), print).await;
+        destination.report_loss(&content, replaced.as_ref(), &mut print).await;
         println!("{DRY_RUN}");
         return Ok(());
     }
-    destination.check_name(&content).await?;
-    destination.announce_loss(print);
-    let published = import::publish(&destination, &mut content).await?;
-    println!("The journal `{name}` is published, as of {} UTC.", time(published.description.generation));
-    if let Some(closed) = &published.closed {
-        println!("The journal that had this name is closed, and kept as `{}` until you delete it.", closed.name);
-    }
-    // Delete the copy of the data first, because counting the lost writes may take long, and may be interrupted.
-    drop(work);
-    destination.report_loss(&content, published.closed.as_ref(), print).await;
+    let (content, published) = restore::run(&destination, read, import::publish, &print).await?;
     if args.replace && content.source.is_none() && published.closed.is_none() {
         println!(
             "Next: stop each adapter, move its data directory away, and start it again. Give the archiver another \
@@ -142,6 +129,10 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
 }
 
 const DRY_RUN: &str = "This was a dry run: nothing was changed.";
+
+fn print(line: String) {
+    println!("{line}");
+}
 
 impl Args {
     /// Finds out what `--from` names, and checks that the other flags suit it.
@@ -185,8 +176,15 @@ impl Args {
         let (from, path) = (&self.from, Path::new(&self.from));
         let content = match kind {
             Kind::Entries => self.replay(work).await?,
-            Kind::Adapters => self.rescue(work).await?,
-            Kind::StoppedAdapter => read_stopped_adapter(path)?,
+            Kind::Adapters => {
+                // The file has no name, so the kernel deletes it when the process ends.
+                let (urls, file) = (Vec::from_iter(from.split(',')), tempfile::tempfile_in(work)?);
+                read_furthest(&urls, |url| self.access.dialer(url), file, &env(work), &print).await?
+            }
+            Kind::StoppedAdapter => {
+                println!("Source: the store in {from}.");
+                read_store(read_stopped(path)?, served::read(path), &print)?
+            }
             Kind::EtcdFiles => {
                 println!("Source: {from}.");
                 import::read(path, self.wal_dir.clone(), work).await?
@@ -219,49 +217,9 @@ impl Args {
                 self.from
             );
         }
-        let Past { journal, end, history, generation_max } = open(&self.from, &self.when, nodes).await?;
-        println!("Source: {}, with the journal `{}` as it was at {end}.", self.from, history.name);
-        let mut content = restore(journal, &history, &env(work)).await?;
-        content.generation_above = generation_max;
-        Ok(content)
-    }
-
-    async fn rescue(&self, work: &Path) -> anyhow::Result<Content> {
-        let Fetched { file, url, revision, silent, known } = self.access.fetch(&self.from, work).await?;
-        println!("Source: the adapter {url}. It is the furthest of those that answered.");
-        if !silent.is_empty() {
-            println!("May be lost: the last writes that were acknowledged by {}.", silent.join(", "));
-        }
-        let bytes = file.metadata()?.len();
-        let content = import::read_database(Reader::new(file)?, None, bytes, work).await?;
-        ensure!(content.state().revision() >= revision, "{url} sent an older state than it reported: try again");
-        print_lacking(&content, known);
-        Ok(content)
-    }
-}
-
-fn read_stopped_adapter(dir: &Path) -> anyhow::Result<Content> {
-    println!("Source: the store in {}.", dir.display());
-    let (journal, store, state) = read_stopped(dir)?;
-    if let Some(dispute) = store.origin()?.and_then(|origin| origin.dispute) {
-        println!("Prefer another adapter's store, because in this one {dispute}.");
-    }
-    println!("May be lost: what other adapters hold beyond this store.");
-    let content = Content::of_store(journal, store, state);
-    if let Some((_, served)) = served::read(dir).filter(|(key, _)| *key == journal.key) {
-        print_lacking(&content, served);
-    }
-    Ok(content)
-}
-
-/// Warns if the content ends below `known`, a position that its journal is known to have reached.
-fn print_lacking(content: &Content, known: Position) {
-    if let Some(source) = content.source.filter(|source| source.position < known) {
-        println!(
-            "Not in this source: the positions {} to {known}, which may hold acknowledged writes. A remaining node or \
-             the archive may have them: see lost-majority.md.",
-            source.position
-        );
+        let past = open(&self.from, &self.when, nodes).await?;
+        println!("Source: {}, with the journal `{}` as it was at {}.", self.from, past.history.name, past.end);
+        past.replay(&env(work)).await
     }
 }
 

@@ -2,8 +2,8 @@
 //! fills a new journal. It may not know the adapter's server or the command line, so that the simulation can run it.
 //!
 //! [`transfer`] moves a whole state between etcd's files and journals. The [`archive`] keeps a journal's history, and
-//! [`restore`] reads one moment of it. A [`rehearsal`] tries a new release on the entries of an archive or a journal.
-//! [`rebuild`] brings a journal back after a lost majority, from the archive or from a better source.
+//! [`restore`] goes back to one moment of it, or to another copy. A [`rehearsal`] tries a new release on the entries of
+//! an archive or a journal. [`rebuild`] brings a journal back after a lost majority, from the furthest copy.
 //!
 //! Imports go one way: `rebuild, rehearsal → restore → archive, transfer`.
 

@@ -1,18 +1,54 @@
-//! Restores a moment: replays a journal, as an adapter does when it starts, and compares the result with the hashes
-//! that the journal's adapters reported at the time.
+//! The work of `etcd-adapter restore`: reads one source, and publishes its state as a new journal ([`run`]).
+//!
+//! To read a moment of the [`Past`], a restore replays a journal, as an adapter does when it starts, and compares the
+//! result with the hashes that the journal's adapters reported at the time. Signals, the time of day and stdout come
+//! from the caller, because the simulation runs this module too.
+
+mod adapters;
+mod past;
 
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::transfer::Content;
 use anyhow::Context;
 use etcd_replica::boot::Directory;
 use etcd_replica::config::Config;
 use etcd_replica::env::Env;
-use journal_client::{Description, ReadJournal};
+use journal_client::{Description, Published, ReadJournal};
 
-use crate::archive::moment::Moment;
+pub use self::adapters::{read_furthest, read_store};
+pub use self::past::Past;
+use crate::archive::moment::{Moment, time};
 use crate::archive::store::{Archive, Contents, JournalRecord, Timeline};
+use crate::transfer::{Content, Destination};
+
+/// Shows a line to the operator.
+pub type Print<'a> = &'a dyn Fn(String);
+
+/// Checks the destination, reads the source, publishes its state, and prints what is lost.
+///
+/// `read` also returns the guard of its temporary files. `publish` must call [`Destination::publish`].
+pub async fn run<Guard>(
+    destination: &Destination,
+    read: impl Future<Output = anyhow::Result<(Guard, Content)>>,
+    publish: impl AsyncFnOnce(&Destination, &mut Content) -> anyhow::Result<Published>,
+    mut print: Print<'_>,
+) -> anyhow::Result<(Content, Published)> {
+    destination.check().await?;
+    let (guard, mut content) = read.await?;
+    destination.check_name(&content).await?;
+    destination.announce_loss(&mut print);
+    let published = publish(destination, &mut content).await?;
+    let (name, generation) = (destination.name(), published.description.generation);
+    print(format!("The journal `{name}` is published, as of {} UTC.", time(generation)));
+    if let Some(closed) = &published.closed {
+        print(format!("The journal that had this name is closed, and kept as `{}` until you delete it.", closed.name));
+    }
+    // Delete the copy of the data first, because counting the lost writes may take long, and may be interrupted.
+    drop(guard);
+    destination.report_loss(&content, published.closed.as_ref(), &mut print).await;
+    Ok((content, published))
+}
 
 /// Chooses the timeline that was the latest at a moment, and returns it with its contents. If the archive holds several
 /// clusters, prefers the journal `name`, and then the one that was written last.

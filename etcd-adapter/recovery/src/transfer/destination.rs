@@ -24,6 +24,10 @@ impl Destination {
         Destination { cluster, name, kind }
     }
 
+    pub fn name(&self) -> &JournalName {
+        &self.name
+    }
+
     /// Fails if a filling cannot succeed, so that the caller finds out before it reads a large source. Returns the
     /// journal that would be replaced. Changes nothing.
     pub async fn check(&self) -> anyhow::Result<Option<Description>> {

@@ -1,0 +1,78 @@
+//! The sources that have many moments: an archive, and a running or closed journal.
+
+use std::sync::Arc;
+
+use anyhow::Context;
+use etcd_replica::env::Env;
+use journal_client::{Cluster, Description, Error, Journal, ReadJournal};
+use proto::JournalName;
+
+use super::{choose, restore};
+use crate::archive::as_of::AsOf;
+use crate::archive::journal::ArchivedJournal;
+use crate::archive::moment::{End, Moment, end_in_archive, end_in_journal};
+use crate::archive::store::Archive;
+use crate::transfer::Content;
+
+/// A journal that ends at a moment.
+pub struct Past {
+    pub journal: Arc<dyn ReadJournal>,
+    pub end: End,
+    /// The journal's description, with its checkpoints. Whenever a replay reaches the position of one of these
+    /// checkpoints, the replayed state is compared with that checkpoint.
+    pub history: Description,
+    /// The highest generation in the archive, or the journal's own.
+    generation_max: u64,
+}
+
+impl Past {
+    pub async fn of_journal(cluster: &Cluster, name: &JournalName, moment: Moment) -> anyhow::Result<Past> {
+        let opened = async {
+            let running: Arc<dyn Journal> = Arc::new(cluster.journal(name).await?);
+            anyhow::Ok((end_in_journal(&*running, moment).await?, running))
+        };
+        let (end, running) = opened.await.map_err(|error| match error.downcast_ref() {
+            Some(Error::Unavailable(_)) => error.context(
+                "no majority of the source's nodes answers. If they use TLS, pass the --journal-*-file flags. If a \
+                 majority is lost for good, run `etcd-adapter rebuild` (see lost-majority.md)",
+            ),
+            _ => error,
+        })?;
+        let journal = AsOf::new(running, end.until).await?;
+        let history = journal.describe().await?;
+        Ok(Past { journal: Arc::new(journal), end, generation_max: history.generation, history })
+    }
+
+    /// Without a `timeline`, takes the one that [`choose`] finds for the journal `name`.
+    pub async fn of_archive(
+        archive: &Archive,
+        timeline: Option<&str>,
+        name: Option<&str>,
+        moment: Moment,
+    ) -> anyhow::Result<Past> {
+        let timelines: Vec<_> = archive.timelines().await?.into_iter().map(|(timeline, _)| timeline).collect();
+        let (timeline, contents) = match timeline {
+            Some(text) => {
+                let named = timelines.iter().find(|timeline| timeline.to_string() == text);
+                let timeline = *named.context("the archive lacks this timeline: see `etcd-adapter archive list`")?;
+                (timeline, archive.contents(timeline).await?)
+            }
+            None => choose(archive, name, moment).await?,
+        };
+        let opened = async {
+            let end = end_in_archive(archive, &contents, moment).await?;
+            anyhow::Ok((end, ArchivedJournal::open(archive, timeline, end.until).await?))
+        };
+        let advice = || format!("cannot restore {moment} of the timeline {timeline} (--timeline chooses another)");
+        let (end, (journal, history)) = opened.await.with_context(advice)?;
+        let generation_max = timelines.iter().map(|timeline| timeline.generation).max().unwrap_or_default();
+        Ok(Past { journal: Arc::new(journal), end, history, generation_max })
+    }
+
+    /// The state at that moment.
+    pub async fn replay(self, env: &Env) -> anyhow::Result<Content> {
+        let mut content = restore(self.journal, &self.history, env).await?;
+        content.generation_above = self.generation_max;
+        Ok(content)
+    }
+}
