@@ -112,7 +112,7 @@ async fn simulate(world: &Arc<World>, rng: &mut StdRng, scenario: Option<Scenari
         return etcd::disasters::simulate(world, fork(rng)).await;
     }
     if let Some(Scenario::Healing(story)) = scenario {
-        return etcd::healing::simulate(world, fork(rng), story).await;
+        return etcd::recovery::simulate(world, fork(rng), story).await;
     }
     if world.profile.adapters.is_some() {
         return etcd::simulate(world, rng, scenario.and_then(Scenario::of_adapters)).await;

@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::cluster::{RECOVERY, TestCluster, eventually};
 use super::etcd;
-use super::etcd::healing::Story;
+use super::etcd::recovery::Story;
 use super::node::End;
 use super::profile::{DiskSpeed, Profile};
 use super::repair;
