@@ -118,7 +118,7 @@ pub struct Profile {
     pub extra_nodes: usize,
     /// Whether the spare machines form a second cluster instead.
     pub two_sites: bool,
-    /// Whether the world has no operator, and must heal by itself.
+    /// Whether the cluster heals by itself: it exchanges voters, and the archiver rebuilds.
     pub heals: bool,
     pub kinds: Vec<Kind>,
     /// The average time between two faults.

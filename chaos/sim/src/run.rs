@@ -108,10 +108,7 @@ fn run_here(seed: u64, options: Options) -> Outcome {
 }
 
 async fn simulate(world: &Arc<World>, rng: &mut StdRng, scenario: Option<Scenario>) -> anyhow::Result<Verdict> {
-    if scenario == Some(Scenario::Disasters) {
-        return etcd::disasters::simulate(world, fork(rng)).await;
-    }
-    if let Some(Scenario::Healing(story)) = scenario {
+    if let Some(Scenario::Recovery(story)) = scenario {
         return etcd::recovery::simulate(world, fork(rng), story).await;
     }
     if world.profile.adapters.is_some() {

@@ -75,10 +75,8 @@ pub enum Scenario {
     AboveLevel,
     /// The nodes are upgraded one after the other, twice. The feature level rises after a wait, and then by command.
     Upgrade,
-    /// Disks of nodes and adapters are lost, and the operator makes mistakes during the recovery.
-    Disasters,
-    /// Disks, machines and zones are lost, and there is no operator.
-    Healing(Story),
+    /// Disks, machines and zones are lost. An operator, the cluster itself, or both must recover from that.
+    Recovery(Story),
     Adapters(etcd::Scenario),
     Zones(zones::Story),
 }
@@ -88,7 +86,7 @@ const fn ms(ms: u64) -> Duration {
 }
 
 impl Scenario {
-    pub const ALL: [(&'static str, Scenario); 57] = [
+    pub const ALL: [(&'static str, Scenario); 58] = [
         ("commit-hint", Scenario::CommitHint),
         ("wiped-voter", Scenario::WipedVoter),
         ("page-cache", Scenario::PageCache),
@@ -106,22 +104,23 @@ impl Scenario {
         ("faults-in-repair", Scenario::FaultsInRepair),
         ("above-level", Scenario::AboveLevel),
         ("upgrade", Scenario::Upgrade),
-        ("disasters", Scenario::Disasters),
-        ("healing", Scenario::Healing(Story::Random)),
-        ("voter-killed", Scenario::Healing(Story::VoterKilled)),
-        ("rolling-reboot", Scenario::Healing(Story::RollingReboot)),
-        ("partitions", Scenario::Healing(Story::Partitions)),
-        ("broken-exchange", Scenario::Healing(Story::BrokenExchange)),
-        ("zone-fails", Scenario::Healing(Story::ZoneFails)),
-        ("always-empty", Scenario::Healing(Story::AlwaysEmpty)),
-        ("missing-volumes", Scenario::Healing(Story::MissingVolumes)),
-        ("two-disks-lost", Scenario::Healing(Story::TwoDisksLost)),
-        ("deposed-survivor", Scenario::Healing(Story::DeposedSurvivor)),
-        ("only-adapters", Scenario::Healing(Story::OnlyAdapters)),
-        ("only-archive", Scenario::Healing(Story::OnlyArchive)),
-        ("twins-fenced", Scenario::Healing(Story::TwinsFenced)),
-        ("twins-denied", Scenario::Healing(Story::TwinsDenied)),
-        ("rebuilders-killed", Scenario::Healing(Story::RebuildersKilled)),
+        ("disasters", Scenario::Recovery(Story::Disasters)),
+        ("healing", Scenario::Recovery(Story::Healing)),
+        ("mixed", Scenario::Recovery(Story::Mixed)),
+        ("voter-killed", Scenario::Recovery(Story::VoterKilled)),
+        ("rolling-reboot", Scenario::Recovery(Story::RollingReboot)),
+        ("partitions", Scenario::Recovery(Story::Partitions)),
+        ("broken-exchange", Scenario::Recovery(Story::BrokenExchange)),
+        ("zone-fails", Scenario::Recovery(Story::ZoneFails)),
+        ("always-empty", Scenario::Recovery(Story::AlwaysEmpty)),
+        ("missing-volumes", Scenario::Recovery(Story::MissingVolumes)),
+        ("two-disks-lost", Scenario::Recovery(Story::TwoDisksLost)),
+        ("deposed-survivor", Scenario::Recovery(Story::DeposedSurvivor)),
+        ("only-adapters", Scenario::Recovery(Story::OnlyAdapters)),
+        ("only-archive", Scenario::Recovery(Story::OnlyArchive)),
+        ("twins-fenced", Scenario::Recovery(Story::TwinsFenced)),
+        ("twins-denied", Scenario::Recovery(Story::TwinsDenied)),
+        ("rebuilders-killed", Scenario::Recovery(Story::RebuildersKilled)),
         ("ride-on-resent", Scenario::Adapters(etcd::Scenario::RideOnResent)),
         ("late-stream", Scenario::Adapters(etcd::Scenario::LateStream)),
         ("compaction-under-page", Scenario::Adapters(etcd::Scenario::CompactionUnderPage)),
@@ -150,7 +149,7 @@ impl Scenario {
 
     /// The number of adapters that the scenario needs.
     pub fn adapters(self) -> Option<usize> {
-        matches!(self, Scenario::Disasters | Scenario::Healing(_) | Scenario::Adapters(_)).then_some(2)
+        matches!(self, Scenario::Recovery(_) | Scenario::Adapters(_)).then_some(2)
     }
 
     /// The adapter scenario, or `None` if this scenario has no adapters.
@@ -168,17 +167,14 @@ impl Scenario {
         if let Some(adapters) = &mut profile.adapters {
             adapters.set_for_scenario();
         }
-        let is_random = matches!(self, Scenario::Disasters | Scenario::Healing(Story::Random));
+        let is_random = matches!(self, Scenario::Recovery(story) if story.is_random());
         let zones = if is_random { profile.latency.zones } else { Default::default() };
         profile.latency = Latency { least: ms(0), spread: ms(2), spike_in: 0, spike: ms(0), zones };
         profile.disk = DiskSpeed { least: ms(0), spread: ms(3), spike_in: 0, spike: ms(0) };
         if self == Scenario::Adapters(etcd::Scenario::FullDisks) {
             profile.sizes.disk_bytes = 28 << 20;
         }
-        if self == Scenario::Disasters {
-            (profile.extra_nodes, profile.two_sites) = (profile.nodes, true);
-        }
-        if let Scenario::Healing(story) = self {
+        if let Scenario::Recovery(story) = self {
             story.set(profile, rng);
         }
         if let Scenario::Zones(story) = self {
@@ -214,7 +210,7 @@ impl Scenario {
             Scenario::AboveLevel => above_level(cluster).await,
             Scenario::Upgrade => upgrade(cluster).await,
             Scenario::Zones(story) => story.run(cluster, rng).await,
-            Scenario::Disasters | Scenario::Healing(_) | Scenario::Adapters(_) => {
+            Scenario::Recovery(_) | Scenario::Adapters(_) => {
                 anyhow::bail!("{self:?} needs adapters")
             }
         }

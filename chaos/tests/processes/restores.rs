@@ -29,7 +29,12 @@ async fn a_killed_restore_is_invisible_and_can_be_run_again() {
     let lines = loop {
         let destination = Destination::new(cluster.client().unwrap(), name.clone(), FillingKind::Replacement);
         let mut lines = Vec::new();
-        let filled = at_most(polls, destination.fill(&mut content, now_ms(), &mut |line| lines.push(line))).await;
+        let filling = async {
+            let published = destination.publish(&mut content, now_ms(), &mut |_, _| ()).await?;
+            destination.report_loss(&content, published.closed.as_ref(), &mut |line| lines.push(line)).await;
+            anyhow::Ok(())
+        };
+        let filled = at_most(polls, filling).await;
         let visible = cluster.client().unwrap().journal(&name).await.unwrap().describe().await.unwrap();
         if visible.identity() == before.identity() {
             invisible += 1;
@@ -42,7 +47,7 @@ async fn a_killed_restore_is_invisible_and_can_be_run_again() {
         }
         polls += 1 + polls / 3;
     };
-    assert!(invisible >= 4 && lines[1].starts_with("Not restored: "), "{invisible} rounds, {lines:?}");
+    assert!(invisible >= 4 && lines[0].starts_with("Not restored: "), "{invisible} rounds, {lines:?}");
     serves(&deployment[0], &["kept"], &["undone"]).await;
 }
 

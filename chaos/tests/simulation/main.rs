@@ -6,9 +6,8 @@
 //! worlds, and `SIM_FIRST` sets the first seed. Unless `SIM_ALL` is set, a test runs only a small share of its cases.
 
 mod adapters;
-mod disasters;
 mod fatal;
-mod healing;
+mod recovery;
 mod zones;
 
 use std::process::{Command, Output, Stdio};

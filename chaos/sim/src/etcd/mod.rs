@@ -10,7 +10,6 @@ mod adapters;
 mod checker;
 mod checkpoints;
 mod client;
-pub mod disasters;
 mod faults;
 mod flood;
 mod history;

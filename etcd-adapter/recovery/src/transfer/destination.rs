@@ -79,22 +79,6 @@ impl Destination {
         Ok(())
     }
 
-    /// Fills a journal with this content, and publishes it. Then reports what may be lost, line by line.
-    ///
-    /// Unless the kind is `Import`, the journal gets a higher generation than the content. The first adapter that sees
-    /// this raises the revision above those that clients may remember, so that they list their keys again.
-    pub async fn fill(
-        &self,
-        content: &mut Content,
-        now_ms: u64,
-        report: &mut dyn FnMut(String),
-    ) -> anyhow::Result<Published> {
-        self.announce_loss(report);
-        let published = self.publish(content, now_ms, &mut |_, _| ()).await?;
-        self.report_loss(content, published.closed.as_ref(), report).await;
-        Ok(published)
-    }
-
     /// Warns of the loss in general. Call this before [`Destination::publish`], because a command that is killed after
     /// it has published never gets to [`Destination::report_loss`].
     pub fn announce_loss(&self, report: &mut dyn FnMut(String)) {
@@ -103,7 +87,10 @@ impl Destination {
         }
     }
 
-    /// The first half of [`Destination::fill`].
+    /// Fills a journal with this content, and publishes it.
+    ///
+    /// Unless the kind is `Import`, the journal gets a higher generation than the content. The first adapter that sees
+    /// this raises the revision above those that clients may remember, so that they list their keys again.
     pub async fn publish(
         &self,
         content: &mut Content,

@@ -1,6 +1,6 @@
-//! The archivers of a world that heals itself. They run the production rebuild, with a fence that knows the truth.
+//! The archivers of a world that loses disks. If the world heals, they rebuild, with a fence that knows the truth.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::future::{pending, poll_fn};
 use std::pin::pin;
 use std::rc::Rc;
@@ -14,35 +14,63 @@ use etcd_recovery::archive::store::Archive;
 use etcd_recovery::blocked::Cause;
 use etcd_recovery::metrics::Metrics;
 use etcd_recovery::rebuild::{self, Event, Place, Rebuilder, Site, Survey, Work};
-use etcd_recovery::transfer::remote::Dialer;
 use etcd_replica::env::DataDirectory;
-use journal_client::{Cluster, Settings};
 use tokio::sync::Notify;
+use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::ledger::Ledger;
-use super::site::Twins;
-use super::{HOLD, name};
+use super::site::{Twins, connect};
+use super::{HOLD, Recovery, name};
 use crate::etcd::machine::Machine;
 use crate::planted_bugs::PlantedBug;
 use crate::wire::{EndOf, Host};
 use crate::world::World;
 
 pub const HOSTS: [Host; 2] = [Host(120), Host(121)];
-/// `--every` and `--checkpoint-every`. The archive lags by up to this time.
-const COPY_EVERY: Duration = Duration::from_secs(2);
 /// A killed archiver is started again after this time.
 const RESTART: Duration = Duration::from_millis(200);
 
 /// The flags and the surroundings of all archivers.
 pub struct Surroundings {
     pub world: Arc<World>,
-    pub endpoints: Vec<String>,
+    pub endpoints: RefCell<Vec<String>>,
     pub adapters: Vec<Arc<Machine>>,
     pub archive: Archive,
+    /// `--every` and `--checkpoint-every`. The archive lags by up to this time.
+    pub copy_every: Duration,
     pub max_loss: Duration,
     pub twins: Twins,
     pub ledger: Ledger,
+    pub fills: Fills,
+}
+
+/// Counts the attempts of all archivers to read a source and publish it.
+#[derive(Default)]
+pub struct Fills {
+    pub begun: Cell<u32>,
+    pub published: Cell<u32>,
+    /// Each attempt holds a clone for as long as it runs.
+    guard: Rc<()>,
+}
+
+impl Fills {
+    pub fn ended(&self) -> u32 {
+        self.begun.get() + 1 - Rc::strong_count(&self.guard) as u32
+    }
+
+    pub fn is_under_way(&self) -> bool {
+        self.ended() < self.begun.get()
+    }
+}
+
+impl Recovery {
+    /// Gives the archiver the addresses of the site that is in use, and restarts it if they are new to it.
+    pub(super) fn point_archiver_at_site(&self) {
+        if self.surroundings.endpoints.replace(self.addresses()) != self.addresses() {
+            self.archivers[0].restart();
+        }
+    }
 }
 
 /// The machine of an archiver, which restarts the archiver whenever it is killed.
@@ -56,10 +84,10 @@ pub struct Archiver {
 
 impl Archiver {
     /// The archiver runs from the first call of [`Archiver::restart`] on.
-    pub fn new(host: Host, surroundings: Rc<Surroundings>) -> Rc<Archiver> {
+    pub fn new(host: Host, surroundings: Rc<Surroundings>, tasks: &mut JoinSet<()>) -> Rc<Archiver> {
         let archiver = Rc::new(Archiver::default());
         let own = archiver.clone();
-        tokio::task::spawn_local(async move {
+        tasks.spawn_local(async move {
             own.restart.notified().await;
             loop {
                 own.run_until_killed(host, &surroundings).await;
@@ -86,17 +114,17 @@ impl Archiver {
     }
 
     async fn run_until_killed(&self, host: Host, surroundings: &Rc<Surroundings>) {
-        let Surroundings { world, endpoints, adapters, archive, max_loss, .. } = &**surroundings;
-        let (net, metrics) = (Arc::new(world.wire.boot(host)), Arc::<Metrics>::default());
+        let Surroundings { world, endpoints, adapters, archive, copy_every, max_loss, .. } = &**surroundings;
+        let ((cluster, dialer), metrics) =
+            (connect(world, host, endpoints.borrow().clone()), Arc::<Metrics>::default());
         *self.metrics.lock() = metrics.clone();
-        let cluster = Cluster::new(endpoints.clone(), net.clone(), Settings::default()).expect("valid addresses");
         let rebuilder = Rebuilder {
             adapters: adapters.iter().map(|adapter| adapter.host.address()).collect(),
             archive: Some(archive.clone()),
             wait: HOLD,
             max_loss: Some(*max_loss),
             timeout: Duration::from_secs(2),
-            ..Rebuilder::new(cluster.clone(), name(), Dialer { connector: net, user: None }, surroundings.clone())
+            ..Rebuilder::new(cluster.clone(), name(), dialer, surroundings.clone())
         };
         let mut watching = pin!(rebuilder.watch(&metrics));
         let rebuilding = poll_fn(|context| match self.steps_left.take() {
@@ -110,14 +138,15 @@ impl Archiver {
         let copying = async {
             if host == HOSTS[0] {
                 let copier = Copier::new(cluster.clone(), name(), archive.clone());
-                let _ = Copier { every: COPY_EVERY, checkpoint_every: COPY_EVERY, ..copier }.run(pending::<()>()).await;
+                let _ =
+                    Copier { every: *copy_every, checkpoint_every: *copy_every, ..copier }.run(pending::<()>()).await;
             }
             pending().await
         };
         tokio::select! {
             biased;
             () = self.restart.notified() => {}
-            () = rebuilding => {}
+            () = rebuilding, if world.profile.heals => {}
             () = copying => {}
         }
     }
@@ -137,7 +166,8 @@ impl Site for Surroundings {
     }
 
     fn work(&self) -> anyhow::Result<Work> {
-        Ok(Work::in_memory())
+        self.fills.begun.update(|begun| begun + 1);
+        Ok(Work { guard: Box::new(self.fills.guard.clone()), ..Work::in_memory() })
     }
 
     fn now_ms(&self) -> u64 {
@@ -148,7 +178,10 @@ impl Site for Surroundings {
         let trace = &self.world.trace;
         match event {
             Event::Step(step) if step.starts_with("retired the node") => trace.counted("stray", step),
-            Event::Step(step) => trace.event(format_args!("archiver: {step}")),
+            Event::Step(step) => {
+                self.fills.published.update(|published| published + u32::from(step.ends_with("is rebuilt")));
+                trace.event(format_args!("archiver: {step}"));
+            }
             Event::Blocked(blocked) if blocked.cause == Cause::Fence => trace.counted("fence-refusal", &blocked.why),
             Event::Blocked(blocked) => trace.event(format_args!("archiver: {:?}: {}", blocked.cause, blocked.why)),
             Event::Report(report) => {

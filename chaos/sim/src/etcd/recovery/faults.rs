@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use rand::Rng;
 use rand::seq::{IndexedRandom, IteratorRandom};
-use tokio::time::sleep;
 
-use super::{HOLD, Healing, REPLACE_AFTER};
+use super::ledger::Excuse;
+use super::{HOLD, REPLACE_AFTER, Recovery};
 use crate::etcd::machine::End;
 
 #[derive(Debug, Clone, Copy)]
-enum Fault {
+pub enum Fault {
     LoseMachine,
     LoseDisk,
     LoseZone,
@@ -39,23 +39,20 @@ const FAULTS: [(Fault, u32); 11] = [
     (Fault::VolumesReturn, 3),
 ];
 
-impl Healing {
+impl Recovery {
     pub(super) async fn random_faults(&mut self) {
         for _ in 0..self.rng.random_range(2..5) {
-            // A write just before the fault is the one that the fewest copies have.
-            let client = self.rng.random_range(0..self.clients.len());
-            self.clients[client].put().await;
-            let (fault, _) = *FAULTS.choose_weighted(&mut self.rng, |(_, weight)| *weight).expect("weights are valid");
-            self.inject(fault).await;
-            let healing = (REPLACE_AFTER + Duration::from_secs(4)).max(HOLD * 2);
-            let longest = *[Duration::from_millis(500), healing, healing].choose(&mut self.rng).expect("not empty");
-            self.pause(longest / 3, longest).await;
+            self.random_fault(|_| true).await;
         }
     }
 
-    /// Sleeps for a random time in a range.
-    pub(super) async fn pause(&mut self, least: Duration, most: Duration) {
-        sleep(self.rng.random_range(least..=most)).await;
+    pub(super) async fn random_fault(&mut self, is_possible: fn(Fault) -> bool) {
+        let weight = |(fault, weight): &(Fault, u32)| if is_possible(*fault) { *weight } else { 0 };
+        let (fault, _) = *FAULTS.choose_weighted(&mut self.rng, weight).expect("weights are valid");
+        self.inject(fault).await;
+        let healing = (REPLACE_AFTER + Duration::from_secs(4)).max(HOLD * 2);
+        let longest = *[Duration::from_millis(500), healing, healing].choose(&mut self.rng).expect("not empty");
+        self.pause(longest / 3, longest).await;
     }
 
     /// The slots of a random majority of the voters.
@@ -68,13 +65,15 @@ impl Healing {
         let others = (0..self.slots.len()).filter(|slot| !slots.contains(slot));
         self.partition(&others.map(|slot| self.slots[slot].machine.host).collect::<Vec<_>>(), true);
         for _ in 0..5 {
-            if self.clients[0].put().await {
+            if self.adapters[0].put().await {
                 return;
             }
         }
     }
 
-    async fn inject(&mut self, fault: Fault) {
+    pub(super) async fn inject(&mut self, fault: Fault) {
+        // A write just before the fault is the one that the fewest copies have.
+        self.adapters.choose(&mut self.rng).expect("at least one adapter").put().await;
         self.world.trace.event(format_args!("FAULT {fault:?}"));
         let (slot, either) = (self.rng.random_range(0..self.slots.len()), self.rng.random_bool(0.5));
         match fault {
@@ -101,7 +100,7 @@ impl Healing {
             Fault::Twins if self.slots.iter().all(|slot| slot.machine.host == slot.address) => {
                 let slots = self.majority();
                 if either {
-                    self.ledger.make_fence_lie();
+                    self.ledger.allow(Excuse::FenceLies);
                 }
                 self.make_twins(&slots);
                 // The silent machines slow every survey down, so a rebuild needs about six times `HOLD` here.
@@ -116,7 +115,7 @@ impl Healing {
             Fault::Twins => {}
             Fault::Partition => self.random_partition(),
             Fault::LoseAdapter => {
-                let adapter = self.rng.random_range(0..self.clients.len());
+                let adapter = self.rng.random_range(0..self.adapters.len());
                 self.stop_adapter(adapter, if either { End::Kill } else { End::Power });
             }
             Fault::KillArchiver => self.archivers[usize::from(either)].restart(),

@@ -12,6 +12,7 @@ use journal_server::state::Catalogue;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
+use super::ledger::Ledger;
 use super::name;
 use crate::invariants::Invariants;
 use crate::node::SimNode;
@@ -26,6 +27,7 @@ pub struct Members {
     world: Arc<World>,
     /// The zone of each name. Empty if the nodes are not told their zones.
     zones: BTreeMap<String, usize>,
+    ledger: Ledger,
     seen: Arc<Mutex<Seen>>,
 }
 
@@ -44,8 +46,8 @@ struct Seen {
 }
 
 impl Members {
-    pub fn watch(world: Arc<World>, zones: BTreeMap<String, usize>) -> Members {
-        let members = Members { world, zones, seen: Arc::default() };
+    pub fn watch(world: Arc<World>, zones: BTreeMap<String, usize>, ledger: Ledger) -> Members {
+        let members = Members { world, zones, ledger, seen: Arc::default() };
         let watcher = members.clone();
         tokio::spawn(async move {
             loop {
@@ -127,7 +129,8 @@ impl Members {
             let voters: Vec<String> = voters.map(|record| record.member.name.clone()).collect();
             self.check_voters(seen, format_args!("the catalogue of {node}"), voters.clone());
             if journal.generation > seen.newest.0 {
-                trace.counted("rebuild", format_args!("generation {}", journal.generation));
+                let kind = if self.ledger.is_restored(journal.generation) { "restore" } else { "rebuild" };
+                trace.counted(kind, format_args!("generation {}", journal.generation));
             }
             if (journal.generation, applied) > seen.newest {
                 (seen.newest, seen.journal, seen.voters) = ((journal.generation, applied), id, voters);

@@ -1,18 +1,30 @@
-//! Worlds without an operator (`chaos sim --scenario healing`).
+//! Worlds in which disks are lost, and the cluster has to recover.
 //!
-//! Nodes, adapters and the archiver with its rebuild are the production code. After the installation, no command is
-//! given. Disks, machines and zones are lost ([`faults`], [`stories`]). At the end all machines return, and the cluster
-//! must heal, or page because the rebuild lacks a good source. [`members`] and [`ledger`] have the invariants.
+//! Nodes, adapters, the archiver with its rebuild, restore and salvage are the production code. Clients keep calling
+//! every adapter ([`adapters`]). [`ledger`] and [`members`] have the invariants. A [`Story`] says what happens. Three
+//! stories are random, and differ in who repairs the cluster:
+//!
+//! - **`disasters`**: an operator, who makes [`mistakes`], and at the end follows the documentation ([`procedure`]).
+//! - **`healing`**: only the cluster and the archiver's rebuild. Disks, machines and zones are lost ([`faults`]). At
+//!   the end all machines return, and the cluster must heal, or page because the rebuild lacks a good source.
+//! - **`mixed`**: both, so that the operator's restore races the rebuild ([`race`]).
 //!
 //! The long waits of production are cut to seconds, because a simulated second costs about 50 ms of CPU time. That also
 //! makes the cluster react to faults that it would otherwise sit out.
 
+mod adapters;
+mod archive;
 mod archiver;
-mod clients;
+mod disks;
 mod faults;
 mod ledger;
 mod members;
+mod mistakes;
+mod procedure;
+mod race;
 mod site;
+mod sources;
+mod states;
 mod stories;
 
 use std::rc::Rc;
@@ -24,23 +36,21 @@ use etcd_recovery::archive::moment::Moment;
 use etcd_recovery::archive::store::Archive;
 use etcd_recovery::blocked::Cause;
 use etcd_recovery::restore::choose;
-use etcd_replica::env::WallClock;
-use journal_client::{Change, TrimPolicy};
+use journal_client::{Change, Description, ReadJournal, TrimPolicy};
+use journal_log::disk::fault::FaultDisk;
 use local_cluster::check::{Verdict, health};
 use proto::JournalName;
 use rand::Rng;
 use rand::rngs::StdRng;
 use tokio::task::{JoinSet, LocalSet};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
-use super::client::Endpoint;
-use super::history::CallHistory;
-use super::machine::{Machine, MachineOptions};
+use crate::cluster::RECOVERY;
 use crate::wire::Host;
 use crate::world::{World, fork};
+use adapters::Adapter;
 use archiver::{Archiver, Surroundings};
-use clients::Client;
-use ledger::Ledger;
+use ledger::{Excuse, Ledger};
 use members::Members;
 use site::{Slot, Twins};
 pub use stories::Story;
@@ -49,27 +59,34 @@ pub use stories::Story;
 const REPLACE_AFTER: Duration = Duration::from_secs(2);
 /// The time for which the evidence of a lost majority must hold, which is two minutes in production.
 const HOLD: Duration = Duration::from_secs(3);
-/// The time in which a cluster must heal. It covers two rebuilds, and the backoff of several admissions.
-const HEALS_WITHIN: Duration = Duration::from_secs(90);
 /// A page ends the world if it lasts for this time.
 const PAGE_LASTS: Duration = Duration::from_secs(10);
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The wait for a cluster that heals itself. It covers two rebuilds, and the backoff of several admissions.
+const HEALS: Wait = Wait { within: Duration::from_secs(90), every: Duration::from_millis(500) };
+/// The wait for the effect of an operator's step.
+const RECOVERS: Wait = Wait { within: RECOVERY, every: Duration::from_millis(100) };
 
-/// The machine that installs the cluster, and later looks at it.
-const OBSERVER: Host = Host(100);
-/// The machine of the adapters' clients.
-const CLIENTS: Host = Host(111);
-/// The first host number of the adapters' machines.
-const FIRST_ADAPTER: u8 = 31;
+/// The machine that installs the cluster, looks at it, and runs the operator's commands, one at a time.
+const OPERATOR: Host = Host(100);
 
-struct Healing {
+struct Recovery {
     world: Arc<World>,
     rng: StdRng,
+    /// The nodes of the site that is in use.
     slots: Vec<Slot>,
     twins: Twins,
-    /// One client for each adapter.
-    clients: Vec<Client>,
+    /// Disks that were taken out of their machines, and still hold their data.
+    shelf: Vec<(Host, FaultDisk)>,
+    adapters: Vec<Adapter>,
+    /// Whether the adapters run with `--initial-cluster-state=existing`.
+    joins_existing: bool,
     archivers: Vec<Rc<Archiver>>,
+    archiver_tasks: JoinSet<()>,
+    surroundings: Rc<Surroundings>,
+    /// The snapshot files that the operator has saved.
+    snapshots: Vec<Vec<u8>>,
+    /// Whether the operator stops a restore that could not ask one of its adapters.
+    is_careful: bool,
     members: Members,
     ledger: Ledger,
 }
@@ -77,12 +94,16 @@ struct Healing {
 pub async fn simulate(world: &Arc<World>, rng: StdRng, story: Story) -> anyhow::Result<Verdict> {
     // The futures of a rebuild are not `Send`.
     let run = async {
-        let mut healing = Healing::install(world.clone(), rng, story).await?;
-        let ended = healing.run(story).await;
-        healing.members.violations().into_iter().for_each(|why| world.invariants.violated(why));
-        let verdict = healing.ledger.check()?;
+        let mut recovery = Recovery::new(world.clone(), rng, story)?;
+        recovery.install(story).await?;
+        let ended = recovery.run(story).await;
+        recovery.members.look();
+        recovery.members.violations().into_iter().for_each(|why| world.invariants.violated(why));
+        recovery.look_at_adapters();
+        recovery.adapters.iter().for_each(Adapter::check_succession);
+        let verdict = recovery.ledger.check();
         for kind in ended? {
-            ensure!(healing.count(kind) == 0, "this story must not cause: {kind}");
+            ensure!(recovery.count(kind) == 0, "this story must not cause: {kind}");
         }
         Ok(verdict)
     };
@@ -93,117 +114,149 @@ fn name() -> JournalName {
     "kubernetes".parse().expect("a valid name")
 }
 
-/// Repeats a step until it succeeds, for at most [`HEALS_WITHIN`].
-async fn until_ok<T>(what: &str, mut step: impl AsyncFnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
-    let deadline = Instant::now() + HEALS_WITHIN;
-    loop {
-        match step().await {
-            Err(_) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
-            result => return result.with_context(|| format!("timed out waiting until {what}")),
+/// A time limit, and the pause between two attempts.
+struct Wait {
+    within: Duration,
+    every: Duration,
+}
+
+impl Wait {
+    /// Repeats a step until it succeeds.
+    async fn until<T>(&self, what: &str, mut step: impl AsyncFnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
+        let deadline = Instant::now() + self.within;
+        loop {
+            match step().await {
+                Err(_) if Instant::now() < deadline => sleep(self.every).await,
+                result => return result.with_context(|| format!("timed out waiting until {what}")),
+            }
         }
     }
 }
 
-impl Healing {
-    /// Starts nodes, spares, adapters and one archiver. Returns when the spares are fit, and the archive has a copy.
-    async fn install(world: Arc<World>, mut rng: StdRng, story: Story) -> anyhow::Result<Healing> {
-        let names_zones = story.zones().is_some() || rng.random_bool(0.7);
+/// `replace-after` in the worlds of a story.
+fn replace_after(world: &World, story: Story) -> Duration {
+    let has_default = matches!(story, Story::VoterKilled | Story::Disasters);
+    if has_default { world.nodes[0].config().replace_after } else { REPLACE_AFTER }
+}
+
+impl Recovery {
+    /// Configures all machines, and starts none.
+    fn new(world: Arc<World>, mut rng: StdRng, story: Story) -> anyhow::Result<Recovery> {
+        let names_zones = story != Story::Disasters && (story.zones().is_some() || rng.random_bool(0.7));
         let zones = story.zones().unwrap_or_else(|| site::draw_zones(world.profile.nodes, &mut rng));
-        let replace_after =
-            if story == Story::VoterKilled { world.nodes[0].config().replace_after } else { REPLACE_AFTER };
         world.trace.event(format_args!("zones: {zones:?}; the nodes know them: {names_zones}"));
-        let slots = site::slots(&world, &zones, names_zones, replace_after);
+        let slots = site::slots(&world, &zones, names_zones, replace_after(&world, story));
+        let endpoints: Vec<String> = slots.iter().map(|slot| slot.address.address()).collect();
+        let ledger = Ledger::new(&world, story.has_operator());
         let zones = slots.iter().filter(|_| names_zones).map(|slot| (slot.name.clone(), slot.zone)).collect();
-        let (members, ledger) = (Members::watch(world.clone(), zones), Ledger::new(world.trace.clone()));
-        let (twins, clients, archivers) = (Twins::default(), Vec::new(), Vec::new());
-        let mut healing = Healing { world, rng, slots, twins, clients, archivers, members, ledger };
-        healing.restart_all();
-        let admin = healing.client(OBSERVER).admin();
-        until_ok("the journal exists", async || Ok(admin.create(&name(), TrimPolicy::Checkpointed, 0).await?)).await?;
-        for spare in &healing.slots[healing.world.profile.nodes..] {
-            let add = Change::AddLearner { address: spare.address.address() };
-            until_ok("a spare is added", async || Ok(admin.change_members(add.clone()).await?)).await?;
-        }
-        let fit_at = Instant::now() + 2 * replace_after + POLL_INTERVAL;
-        healing.start_adapters();
-        // A restarted archiver counts the outage from its own start, and would page in the story that kills it.
-        let archive =
-            healing.start_archivers(if story == Story::RebuildersKilled { HEALS_WITHIN } else { HOLD * 5 })?;
-        until_ok("the archive has a copy", async || {
-            let (_, contents) = choose(&archive, Some(name().as_str()), Moment::Newest).await?;
-            contents.end().context("it is empty")
+        let (adapters, twins) = (adapters::all(&world, story, &endpoints, &ledger, &mut rng), Twins::default());
+        let surroundings = Rc::new(Surroundings {
+            world: world.clone(),
+            endpoints: endpoints.into(),
+            adapters: adapters.iter().map(|adapter| adapter.machine.clone()).collect(),
+            archive: Archive::open_with("memory:///archive", [])?,
+            // Under the load of `disasters`, the journal is trimmed every few seconds.
+            copy_every: Duration::from_millis(if story == Story::Disasters { 300 } else { 2000 }),
+            // A restarted archiver counts the outage from its own start, and would page in the story that kills it.
+            max_loss: if story == Story::RebuildersKilled { HEALS.within } else { HOLD * 5 },
+            twins: twins.clone(),
+            ledger: ledger.clone(),
+            fills: Default::default(),
+        });
+        let mut archiver_tasks = JoinSet::new();
+        let archivers = archiver::HOSTS.map(|host| Archiver::new(host, surroundings.clone(), &mut archiver_tasks));
+        Ok(Recovery {
+            members: Members::watch(world.clone(), zones, ledger.clone()),
+            joins_existing: story.has_operator() && rng.random_bool(0.3),
+            archivers: archivers.into(),
+            shelf: Vec::new(),
+            snapshots: Vec::new(),
+            is_careful: false,
+            world,
+            rng,
+            slots,
+            twins,
+            adapters,
+            archiver_tasks,
+            surroundings,
+            ledger,
         })
-        .await?;
+    }
+
+    /// Starts nodes, spares, adapters and one archiver.
+    async fn install(&mut self, story: Story) -> anyhow::Result<()> {
+        (0..self.slots.len()).for_each(|slot| self.power_on(slot));
+        self.ledger.saw(&HEALS.until("the journal exists", async || self.create_journal().await).await?);
+        let admin = self.client(OPERATOR).admin();
+        for spare in &self.slots[self.world.profile.nodes..] {
+            let add = Change::AddLearner { address: spare.address.address() };
+            HEALS.until("a spare is added", async || Ok(admin.change_members(add.clone()).await?)).await?;
+        }
+        let fit_at = Instant::now() + 2 * replace_after(&self.world, story) + HEALS.every;
+        self.restart_all();
+        self.archivers[0].restart();
+        if story.has_operator() {
+            self.all_serve().await?;
+            self.adapters.iter().for_each(|adapter| adapter.machine.configure(&adapter.endpoints, self.joins_existing));
+        }
+        if story == Story::Disasters {
+            self.ledger.allow(Excuse::OldNodes);
+            if !self.joins_existing {
+                self.ledger.allow(Excuse::EmptyJournal);
+            }
+            return Ok(());
+        }
+        let archive = &self.surroundings.archive;
+        let end = async || choose(archive, Some(name().as_str()), Moment::Newest).await?.1.end().context("it is empty");
+        HEALS.until("the archive has a copy", end).await?;
         // Other worlds may meet their first fault before any node is fit.
         if story.zones().is_some() {
             tokio::time::sleep_until(fit_at).await;
         }
-        Ok(healing)
+        Ok(())
     }
 
-    fn start_adapters(&mut self) {
-        let (world, endpoints) = (&self.world, self.addresses());
-        let (net, history) = (world.wire.boot(CLIENTS), CallHistory::new(world.invariants.clone()));
-        // With large values, a checkpoint is due after five writes. Otherwise most worlds end before the first one.
-        let value_bytes = if self.rng.random_bool(0.3) { 4000 } else { 10 };
-        for number in 0..world.profile.adapters.as_ref().map_or(0, |profile| profile.adapters as u8) {
-            let trace = world.trace.clone();
-            let options = MachineOptions {
-                name: format!("a{}", number + 1),
-                host: Host(FIRST_ADAPTER + number),
-                endpoints: endpoints.clone(),
-                bug: world.bug,
-                uploads: Default::default(),
-                clock: Some(WallClock::new(move || trace.wall_clock_ms())),
-                seed: self.rng.random(),
-            };
-            let machine = Machine::new(options, &world.wire, &world.trace, &history);
-            machine.set_enabled(true);
-            let (endpoint, ledger) = (Endpoint::new(&net, &machine), self.ledger.clone());
-            self.clients.push(Client {
-                endpoint,
-                value_bytes,
-                ledger,
-                history: history.clone(),
-                trace: world.trace.clone(),
-            });
-        }
-    }
-
-    fn start_archivers(&mut self, max_loss: Duration) -> anyhow::Result<Archive> {
-        let archive = Archive::open_with("memory:///archive", [])?;
-        let surroundings = Rc::new(Surroundings {
-            world: self.world.clone(),
-            endpoints: self.addresses(),
-            adapters: self.clients.iter().map(|client| client.endpoint.machine.clone()).collect(),
-            archive: archive.clone(),
-            max_loss,
-            twins: self.twins.clone(),
-            ledger: self.ledger.clone(),
-        });
-        self.archivers = archiver::HOSTS.iter().map(|host| Archiver::new(*host, surroundings.clone())).collect();
-        self.archivers[0].restart();
-        Ok(archive)
+    /// Runs `journal create kubernetes --policy checkpointed`.
+    async fn create_journal(&self) -> anyhow::Result<Description> {
+        let cluster = self.client(OPERATOR);
+        let creating = async {
+            let (created, _) = cluster.admin().create(&name(), TrimPolicy::Checkpointed, 0).await?;
+            let journal = cluster.journal_with_id(created.id);
+            journal.check_tail().await?;
+            Ok(journal.describe().await?)
+        };
+        timeout(Duration::from_secs(5), creating).await?
     }
 
     /// Returns the kinds of events that the story forbids.
     async fn run(&mut self, story: Story) -> anyhow::Result<&'static [&'static str]> {
         let mut clients = JoinSet::new();
-        for client in &self.clients {
-            clients.spawn(client.clone().work(fork(&mut self.rng)));
+        for adapter in &self.adapters {
+            clients.spawn(adapter.clone().work(fork(&mut self.rng)));
         }
         let forbidden = self.tell(story).await?;
-        self.world.trace.event("all machines return");
         self.power_off_twins().await;
         self.reconnect();
+        if story.has_operator() {
+            clients.shutdown().await;
+            self.follow_the_documentation().await?;
+            self.check_archive().await?;
+            return Ok(forbidden);
+        }
+        self.world.trace.event("all machines return");
         self.restart_all();
         tokio::select! {
             biased;
             healed = self.heals() => self.world.trace.counted("healed", healed.map(|()| "the world ends")?),
             cause = self.pages() => self.world.trace.counted("page", format_args!("{cause:?}")),
         }
-        self.members.look();
         Ok(forbidden)
+    }
+
+    /// Sleeps for a random time in a range.
+    async fn pause(&mut self, least: Duration, most: Duration) {
+        sleep(self.rng.random_range(least..=most)).await;
+        self.look_at_adapters();
     }
 
     /// The number of events of this kind so far.
@@ -213,7 +266,7 @@ impl Healing {
 
     /// Waits until the nodes are one healthy cluster, and every adapter takes a write and answers a read.
     async fn heals(&self) -> anyhow::Result<()> {
-        until_ok("the cluster heals", async || {
+        let is_healed = async || {
             let pages: Vec<Cause> = self.archivers.iter().filter_map(|archiver| archiver.page()).collect();
             ensure!(pages.is_empty(), "an archiver pages: {pages:?}");
             // Look into the processes first, because that costs far less than asking them.
@@ -223,13 +276,17 @@ impl Healing {
                 let members = groups.system().status().nodes;
                 ensure!(members.len() == self.slots.len(), "the members of {name} are {members:?}");
             }
-            health::check(&self.client(OBSERVER).admin(), &self.addresses(), self.world.profile.nodes).await?;
-            for client in &self.clients {
-                ensure!(client.put().await && client.list().await, "{} does not serve", client.endpoint.machine.name);
+            health::check(&self.client(OPERATOR).admin(), &self.addresses(), self.world.profile.nodes).await?;
+            for adapter in &self.adapters {
+                ensure!(
+                    adapter.put().await && adapter.list().await.is_some(),
+                    "{} does not serve",
+                    adapter.machine.name
+                );
             }
             Ok(())
-        })
-        .await
+        };
+        HEALS.until("the cluster heals", is_healed).await
     }
 
     /// Returns when an archiver keeps paging for a cause that may remain after all machines have returned.
@@ -245,7 +302,7 @@ impl Healing {
         };
         let mut since = Instant::now();
         loop {
-            sleep(POLL_INTERVAL).await;
+            sleep(HEALS.every).await;
             match self.archivers.iter().filter_map(|archiver| archiver.page()).find(may_remain) {
                 Some(cause) if since.elapsed() >= PAGE_LASTS => return cause,
                 Some(_) => {}

@@ -1,9 +1,10 @@
-//! The machines of a world that heals itself, and what can happen to them.
+//! The machines of a world that loses disks, and what can happen to them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use etcd_recovery::transfer::remote::Dialer;
 use journal_client::{Cluster, Settings};
 use journal_log::disk::fault::FaultDisk;
 use journal_server::config::Config;
@@ -12,7 +13,7 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use tokio::time::sleep;
 
-use super::{Healing, archiver};
+use super::{Recovery, archiver};
 use crate::etcd::machine;
 use crate::node::{End, SimNode};
 use crate::wire::Host;
@@ -29,6 +30,12 @@ pub struct Slot {
     pub volume: Option<FaultDisk>,
 }
 
+impl Slot {
+    pub fn of(machine: &Arc<SimNode>, zone: usize) -> Slot {
+        Slot { name: machine.name.clone(), address: machine.host, zone, machine: machine.clone(), volume: None }
+    }
+}
+
 /// The earlier machines that still run behind a partition, each with the name that a new machine has taken.
 pub type Twins = Arc<Mutex<Vec<(String, Arc<SimNode>)>>>;
 
@@ -37,7 +44,7 @@ pub fn slots(world: &World, zones: &[usize], names_zones: bool, replace_after: D
     let slot = |(machine, &zone): (&Arc<SimNode>, &usize)| {
         let flag = if names_zones { format!("z{zone}") } else { String::new() };
         machine.configure(Config { zone: flag, replace_after, ..machine.config() });
-        Slot { name: machine.name.clone(), address: machine.host, zone, machine: machine.clone(), volume: None }
+        Slot::of(machine, zone)
     };
     world.nodes.iter().zip(zones).map(slot).collect()
 }
@@ -49,15 +56,21 @@ pub fn draw_zones(voters: usize, rng: &mut StdRng) -> Vec<usize> {
     (0..voters).map(|voter| voter % 3).chain((0..spares).map(|_| rng.random_range(0..4))).collect()
 }
 
-impl Healing {
+/// Starts a program on this host. Returns how it reaches the nodes and the adapters.
+pub fn connect(world: &World, host: Host, endpoints: Vec<String>) -> (Cluster, Dialer) {
+    let net = Arc::new(world.wire.boot(host));
+    let cluster = Cluster::new(endpoints, net.clone(), Settings::default()).expect("simulated addresses are valid");
+    (cluster, Dialer { connector: net, user: None })
+}
+
+impl Recovery {
     pub(super) fn addresses(&self) -> Vec<String> {
         self.slots.iter().map(|slot| slot.address.address()).collect()
     }
 
     /// The client of a program that has just started on this host.
     pub(super) fn client(&self, host: Host) -> Cluster {
-        Cluster::new(self.addresses(), Arc::new(self.world.wire.boot(host)), Settings::default())
-            .expect("simulated addresses are valid")
+        connect(&self.world, host, self.addresses()).0
     }
 
     /// The slots of the voters, by the catalogue that was seen last.
@@ -81,7 +94,7 @@ impl Healing {
     }
 
     /// Stops the nodes at the same moment, and restarts them with empty disks. With `may_return`, their volumes are only
-    /// missing, and [`Healing::return_volumes`] brings them back.
+    /// missing, and [`Recovery::return_volumes`] brings them back.
     pub(super) async fn lose_disks(&mut self, slots: &[usize], may_return: bool) {
         for &slot in slots {
             self.power_off(slot).await;
@@ -125,18 +138,10 @@ impl Healing {
         }
     }
 
-    /// Ends an adapter's process. The adapter stays down until [`Healing::restart_all`].
-    pub(super) fn stop_adapter(&self, number: usize, end: machine::End) {
-        let machine = &self.clients[number].endpoint.machine;
-        self.ledger.adapter_fails(&machine.name);
-        machine.set_enabled(false);
-        machine.end(end);
-    }
-
     /// Cuts the power of all nodes and adapters in a zone. Adapter `n` is in zone `n`.
     pub(super) async fn lose_zone(&mut self, zone: usize) -> Vec<usize> {
         self.world.trace.counted("lost-zone", zone);
-        if zone < self.clients.len() {
+        if zone < self.adapters.len() {
             self.stop_adapter(zone, machine::End::Power);
         }
         let slots: Vec<usize> = (0..self.slots.len()).filter(|slot| self.slots[*slot].zone == zone).collect();
@@ -149,14 +154,14 @@ impl Healing {
     /// Starts every node and adapter that is down.
     pub(super) fn restart_all(&self) {
         (0..self.slots.len()).for_each(|slot| self.power_on(slot));
-        self.clients.iter().for_each(|client| client.endpoint.machine.set_enabled(true));
+        self.adapters.iter().for_each(|adapter| adapter.machine.set_enabled(true));
     }
 
     /// All machines of nodes, adapters and archivers. The adapters' clients are not among them, so no partition keeps
     /// them from an adapter.
     pub(super) fn hosts(&self) -> BTreeSet<Host> {
         let nodes = self.world.nodes.iter().map(|node| node.host);
-        nodes.chain(self.clients.iter().map(|client| client.endpoint.machine.host)).chain(archiver::HOSTS).collect()
+        nodes.chain(self.adapters.iter().map(|adapter| adapter.machine.host)).chain(archiver::HOSTS).collect()
     }
 
     /// Cuts the links from the hosts in `side` to all others, and with `both_ways` also the links back.
@@ -176,7 +181,7 @@ impl Healing {
     /// addresses, as when pods are deleted by force. The old machines run on. A world has machines for one call only.
     pub(super) fn make_twins(&mut self, slots: &[usize]) {
         let mut side: Vec<Host> = slots.iter().map(|slot| self.slots[*slot].machine.host).collect();
-        side.push(self.clients[0].endpoint.machine.host);
+        side.push(self.adapters[0].machine.host);
         self.partition(&side, true);
         for (&slot, new) in slots.iter().zip(&self.world.nodes[self.slots.len()..]) {
             let Slot { name, address, machine, .. } = &mut self.slots[slot];

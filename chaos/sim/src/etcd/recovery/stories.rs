@@ -1,5 +1,5 @@
-//! Scripted worlds. Each injects one kind of fault, and checks what the cluster does about it, and what it leaves alone.
-//! Every story then ends like a random world, with all invariants.
+//! What happens in a world. A scripted story has no operator. It injects one kind of fault, and checks what the cluster
+//! does about it, and what it leaves alone. It then ends like a random world, with all invariants.
 
 use std::time::Duration;
 
@@ -9,14 +9,19 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use tokio::time::{Instant, sleep};
 
-use super::{HOLD, Healing, REPLACE_AFTER};
+use super::ledger::Excuse;
+use super::{HOLD, REPLACE_AFTER, Recovery, Wait};
 use crate::etcd::machine::End;
 use crate::profile::Profile;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Story {
-    /// Random faults.
-    Random,
+    /// Random disasters, and an operator who makes mistakes. The world has two sites, no spares and no rebuild.
+    Disasters,
+    /// Random faults, and no operator.
+    Healing,
+    /// Random faults, and an operator whose restore races the rebuild.
+    Mixed,
     /// A spare takes the place of a dead voter within 40 s, and the voter returns as a spare. This story alone runs with
     /// the default of `replace-after`.
     VoterKilled,
@@ -51,12 +56,24 @@ pub enum Story {
 
 /// The checks that a cluster needs to judge a node: twice `replace-after`.
 const WINDOW: Duration = REPLACE_AFTER.saturating_mul(2);
-/// The time limit for an event that a story expects.
-const EXPECTED_WITHIN: Duration = Duration::from_secs(60);
+/// The wait for an event that a story expects.
+const EXPECTED: Wait = Wait { within: Duration::from_secs(60), every: Duration::from_millis(50) };
 
 impl Story {
+    pub fn is_random(self) -> bool {
+        matches!(self, Story::Disasters | Story::Healing | Story::Mixed)
+    }
+
+    pub(super) fn has_operator(self) -> bool {
+        matches!(self, Story::Disasters | Story::Mixed)
+    }
+
     pub fn set(self, profile: &mut Profile, rng: &mut StdRng) {
-        if self == Story::Random && rng.random_bool(0.1) {
+        if self == Story::Disasters {
+            (profile.extra_nodes, profile.two_sites) = (profile.nodes, true);
+            return;
+        }
+        if self.is_random() && rng.random_bool(0.1) {
             profile.nodes = 5;
         }
         // Two machines for spares, and enough for the twins of a majority.
@@ -72,19 +89,29 @@ impl Story {
                 Some(vec![0, 1, 2, 3])
             }
             Story::ZoneFails => Some(vec![0, 1, 2, 1]),
+            Story::Disasters => Some(vec![0, 1, 2]),
             _ => None,
         }
     }
 }
 
-impl Healing {
+impl Recovery {
     /// Injects the faults of a story. Returns the kinds of events that must never have happened when the world ends.
     pub(super) async fn tell(&mut self, story: Story) -> anyhow::Result<&'static [&'static str]> {
         const NOTHING_COPIED: &[&str] = &["admit", "remove", "retirement", "rebuild", "page", "lost-write"];
         const NOTHING_LOST: &[&str] = &["page", "lost-write"];
+        self.members.look();
         let voter = *self.voters().choose(&mut self.rng).context("the cluster has no voters")?;
         Ok(match story {
-            Story::Random => {
+            Story::Disasters => {
+                self.disasters().await?;
+                &[]
+            }
+            Story::Mixed => {
+                self.races().await?;
+                &[]
+            }
+            Story::Healing => {
                 self.random_faults().await;
                 &[]
             }
@@ -142,14 +169,14 @@ impl Healing {
                 NOTHING_LOST
             }
             Story::OnlyAdapters => {
-                self.clients[0].put().await;
+                self.adapters[0].put().await;
                 self.lose_disks(&(0..self.slots.len()).collect::<Vec<_>>(), false).await;
                 self.expect("rebuild", 1).await?;
                 NOTHING_LOST
             }
             Story::OnlyArchive => {
-                self.clients[0].put().await;
-                (0..self.clients.len()).for_each(|adapter| self.stop_adapter(adapter, End::Power));
+                self.adapters[0].put().await;
+                (0..self.adapters.len()).for_each(|adapter| self.stop_adapter(adapter, End::Power));
                 self.lose_disks(&(0..self.slots.len()).collect::<Vec<_>>(), false).await;
                 self.restart_all();
                 self.expect("rebuild", 1).await?;
@@ -177,23 +204,11 @@ impl Healing {
 
     /// Waits until an event of this kind has happened `times` times.
     async fn expect(&self, kind: &str, times: u64) -> anyhow::Result<()> {
-        let deadline = Instant::now() + EXPECTED_WITHIN;
-        while self.count(kind) < times {
-            ensure!(Instant::now() < deadline, "timed out waiting for: {kind}");
-            sleep(Duration::from_millis(50)).await;
+        let has_happened = async || {
             self.members.look();
-        }
-        Ok(())
-    }
-
-    /// Waits until the client's adapter acknowledges a write.
-    async fn write_through(&self, client: usize) -> anyhow::Result<()> {
-        let deadline = Instant::now() + EXPECTED_WITHIN;
-        while !self.clients[client].put().await {
-            ensure!(Instant::now() < deadline, "adapter {} takes no write", client + 1);
-            sleep(Duration::from_millis(50)).await;
-        }
-        Ok(())
+            (self.count(kind) >= times).then_some(()).context("it has not")
+        };
+        EXPECTED.until(&format!("this happens: {kind}"), has_happened).await
     }
 
     async fn voter_killed(&mut self, voter: usize) -> anyhow::Result<()> {
@@ -204,7 +219,7 @@ impl Healing {
         sleep(Duration::from_secs(2)).await;
         ensure!(killed.elapsed() <= Duration::from_secs(40), "the exchange took {:?}", killed.elapsed());
         self.power_off((voter + 1) % 3).await;
-        self.write_through(0).await?;
+        self.write_through(0, EXPECTED).await?;
         self.restart_all();
         self.heals().await?;
         ensure!(!self.voters().contains(&voter), "the old voter did not return as a spare");
@@ -245,9 +260,9 @@ impl Healing {
             self.leave_behind_all_but(&slots).await;
         } else {
             // Only the survivor has the last write, which the archive gets later than this.
-            self.write_through(0).await?;
+            self.write_through(0, EXPECTED).await?;
             sleep(Duration::from_millis(50)).await;
-            (0..self.clients.len()).for_each(|adapter| self.stop_adapter(adapter, End::Power));
+            (0..self.adapters.len()).for_each(|adapter| self.stop_adapter(adapter, End::Power));
             sleep(Duration::from_millis(50)).await;
         }
         self.lose_disks(&slots, false).await;
@@ -264,8 +279,8 @@ impl Healing {
             self.world.wire.cut(deposed, other);
             self.world.wire.cut(other, deposed);
         }
-        tokio::join!(self.clients[0].put(), self.clients[1].put());
-        self.write_through(0).await?;
+        tokio::join!(self.adapters[0].put(), self.adapters[1].put());
+        self.write_through(0, EXPECTED).await?;
         let others: Vec<usize> = (0..self.slots.len()).filter(|slot| *slot != leader).collect();
         self.lose_disks(&others, false).await;
         self.reconnect();
@@ -274,12 +289,12 @@ impl Healing {
 
     async fn twins_denied(&mut self) -> anyhow::Result<()> {
         let slots = self.majority();
-        self.ledger.make_fence_lie();
+        self.ledger.allow(Excuse::FenceLies);
         self.make_twins(&slots);
         self.expect("rebuild", 1).await?;
         // Both sides take writes now.
-        self.write_through(1).await?;
-        self.write_through(0).await?;
+        self.write_through(1, EXPECTED).await?;
+        self.write_through(0, EXPECTED).await?;
         let retired = self.count("retirement");
         self.reconnect();
         self.expect("retirement", retired + slots.len() as u64).await?;

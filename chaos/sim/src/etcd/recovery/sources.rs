@@ -1,26 +1,29 @@
-//! `etcd-adapter restore` and `journal salvage`: the same calls of the library that these commands make.
+//! The operator's `etcd-adapter restore` and `journal salvage`. Both are the production code, without their flags.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::io::{Cursor, Empty};
 use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::Poll;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use etcd_file::{Reader, Tail};
-use etcd_recovery::archive::as_of::AsOf;
-use etcd_recovery::archive::journal::ArchivedJournal;
-use etcd_recovery::archive::moment::{Moment, end_in_archive, end_in_journal};
+use etcd_recovery::archive::moment::Moment;
 use etcd_recovery::archive::store::Timeline;
-use etcd_recovery::restore::{choose, restore};
+use etcd_recovery::rebuild::Work;
+use etcd_recovery::restore::{self, Past, Print, read_furthest, read_store};
+use etcd_recovery::transfer::remote::Dialer;
 use etcd_recovery::transfer::{Content, Destination};
-use etcd_replica::env::{DataDirectory, Drive, Env, InMemory};
+use etcd_replica::env::{DataDirectory, InMemory};
 use etcd_replica::store::Store;
-use journal_client::{FillingKind, Journal, ReadJournal, Stage};
+use journal_client::{Cluster, Description, FillingKind, ReadJournal, Stage};
 use journal_log::disk::fault::FaultDisk;
 use journal_server::salvage::salvage;
 use proto::Position;
@@ -28,8 +31,9 @@ use rand::Rng;
 use rand::seq::IndexedRandom;
 use tokio::time::{sleep, timeout};
 
-use super::observations::State;
-use super::{Disasters, OPERATOR, name};
+use super::site::connect;
+use super::states::State;
+use super::{OPERATOR, Recovery, name};
 use crate::node::DATA_DIR;
 use crate::planted_bugs::PlantedBug;
 use crate::wire::EndOf;
@@ -39,8 +43,8 @@ const PATIENCE: Duration = Duration::from_secs(3);
 
 /// What `--from` names.
 pub enum Source {
-    /// A running adapter.
-    Adapter(usize),
+    /// Running adapters, of which the command takes the furthest.
+    Adapters(Vec<usize>),
     /// The data directory of a stopped adapter, or a store that an adapter has set aside.
     Directory(Arc<InMemory>),
     /// One of the saved snapshot files.
@@ -56,7 +60,9 @@ pub enum Source {
 impl std::fmt::Display for Source {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Source::Adapter(number) => write!(f, "the adapter a{}", number + 1),
+            Source::Adapters(numbers) => {
+                write!(f, "the adapters {:?}", Vec::from_iter(numbers.iter().map(|it| it + 1)))
+            }
             Source::Directory(_) => write!(f, "a data directory"),
             Source::Snapshot(number) => write!(f, "the snapshot {number}"),
             Source::Archive(None, moment) => write!(f, "the archive at {moment}"),
@@ -67,7 +73,7 @@ impl std::fmt::Display for Source {
     }
 }
 
-/// When a command is killed. A step is one wait of the command, usually for an answer.
+/// When a command is killed. A step is one wait of the command after it has read its source, usually for an answer.
 #[derive(Debug, Clone, Copy)]
 pub enum Kill {
     Never,
@@ -76,27 +82,13 @@ pub enum Kill {
     AfterClosing(u32),
 }
 
-/// The environment of a replay.
-pub fn env() -> Env {
-    Env { data_directory: Some(Arc::new(InMemory::default())), drive: Drive::Tasks, ..Env::default() }
-}
-
-impl Disasters {
-    /// Draws one of the sources that exist.
-    pub(super) async fn any_source(&mut self) -> Option<Source> {
-        for _ in 0..5 {
-            if let Some(source) = self.draw_source().await {
-                return Some(source);
-            }
-        }
-        None
-    }
-
-    async fn draw_source(&mut self) -> Option<Source> {
+impl Recovery {
+    /// Draws a kind of source, and returns one of that kind, if there is one.
+    pub(super) async fn draw_source(&mut self) -> Option<Source> {
         let number = self.rng.random_range(0..self.adapters.len());
         let machine = self.adapters[number].machine.clone();
         match self.rng.random_range(0..7) {
-            0 => machine.apply_status().map(|_| Source::Adapter(number)),
+            0 => machine.apply_status().map(|_| Source::Adapters(vec![number])),
             1 => {
                 let (directory, _) = machine.directory();
                 let mut directories = directory.kept_directories();
@@ -106,8 +98,8 @@ impl Disasters {
             }
             2 => (!self.snapshots.is_empty()).then(|| Source::Snapshot(self.rng.random_range(0..self.snapshots.len()))),
             3 => {
-                let (timeline, _) = *self.archiver.archive.timelines().await.ok()?.choose(&mut self.rng)?;
-                let end = self.archiver.archive.contents(timeline).await.ok()?.end()?;
+                let (timeline, _) = *self.surroundings.archive.timelines().await.ok()?.choose(&mut self.rng)?;
+                let end = self.surroundings.archive.contents(timeline).await.ok()?.end()?;
                 let is_default = self.rng.random_bool(0.5);
                 Some(if is_default {
                     Source::Archive(None, Moment::Newest)
@@ -116,7 +108,7 @@ impl Disasters {
                 })
             }
             4 => {
-                let cluster = self.nodes.client(OPERATOR);
+                let cluster = self.client(OPERATOR);
                 let mut journals = timeout(PATIENCE / 3, cluster.admin().list()).await.ok()?.ok()?;
                 journals.retain(|it| {
                     it.name.starts_with("kubernetes") && it.parent.is_none() && it.stage != Stage::Filling
@@ -125,7 +117,7 @@ impl Disasters {
                 let end = cluster.journal_with_id(journal.id).describe().await.ok()?.tail;
                 Some(Source::Journal(journal.name.clone(), self.moment_before(end)))
             }
-            _ => self.nodes.stopped_disks().choose(&mut self.rng).cloned().map(Source::Salvage),
+            _ => self.stopped_disks().choose(&mut self.rng).cloned().map(Source::Salvage),
         }
     }
 
@@ -136,79 +128,103 @@ impl Disasters {
         }
     }
 
+    /// The journal that has the name at the site that is in use.
+    pub(super) async fn look_at_journal(&self) -> Option<Description> {
+        let (_, journal) = self.client(OPERATOR).latest(&name(), None).await.ok()?;
+        self.ledger.saw(&journal);
+        Some(journal)
+    }
+
     /// Runs a restore or a salvage.
     pub(super) async fn restore(&mut self, source: &Source, kind: FillingKind, kill: Kill) -> anyhow::Result<()> {
-        self.log(format_args!("restores from {source} as {kind:?}, killed: {kill:?}"));
-        let mut content = match source {
-            Source::Salvage(_) => None,
-            _ => Some(timeout(PATIENCE * 2, self.read(source)).await??),
-        };
-        // Each run gets a time of its own, by which the checks find the run that published a journal.
+        // The last request of a killed command may or may not have arrived.
+        let in_flight = Duration::from_millis(self.rng.random_range(0..4));
+        // Each run gets a time of its own, by which the ledger finds the run that published a journal.
         sleep(Duration::from_millis(1)).await;
-        let (cluster, now_ms) = (self.nodes.client(OPERATOR), self.now_ms());
-        self.observations.restore_begins(now_ms, content.is_none());
-        let (observations, trace) = (self.observations.clone(), self.world.trace.clone());
-        let is_heard = self.world.bug != Some(PlantedBug::LossUnreported);
-        let mut print = move |line: String| {
+        self.log(format_args!("restores from {source} as {kind:?}, killed: {kill:?}"));
+        let is_salvage = matches!(source, Source::Salvage(_));
+        self.ledger.restore_begins(is_salvage);
+        let (trace, (cluster, dialer)) = (&self.world.trace, connect(&self.world, OPERATOR, self.addresses()));
+        let (start, has_read, has_missed_adapter) = (Cell::new(None), Cell::new(is_salvage), AtomicBool::new(false));
+        let print = |line: String| {
             trace.event(format_args!("the command prints: {line}"));
-            if is_heard {
-                observations.restore_prints(&line);
+            has_missed_adapter.fetch_or(line.contains("could not be asked"), Relaxed);
+            if self.world.bug != Some(PlantedBug::LossUnreported) {
+                self.ledger.restore_prints(&line);
             }
+        };
+        let read = async {
+            start.set(Some(self.start_of_restore()));
+            let content = timeout(PATIENCE * 2, self.read(source, &cluster, &dialer, &print)).await??;
+            ensure!(!(self.is_careful && has_missed_adapter.load(Relaxed)), "an adapter does not hand out its store");
+            has_read.set(true);
+            Ok(((), content))
+        };
+        let publish = async |destination: &Destination, content: &mut Content| {
+            destination.publish(content, trace.wall_clock_ms(), &mut |_, _| ()).await
         };
         let command = async {
             if let Source::Salvage(disk) = source {
-                let (fs, replace) = (disk.fork().mount(), kind == FillingKind::Replacement);
-                return salvage(fs, Path::new(DATA_DIR), &cluster, &[name()], replace, now_ms, &mut print).await;
+                let (fs, replace, now_ms) =
+                    (disk.fork().mount(), kind == FillingKind::Replacement, trace.wall_clock_ms());
+                return salvage(fs, Path::new(DATA_DIR), &cluster, &[name()], replace, now_ms, &mut &print).await;
             }
-            let destination = Destination::new(cluster.clone(), name(), kind);
-            destination.check().await?;
-            destination.fill(content.as_mut().context("the source was read")?, now_ms, &mut print).await.map(drop)
+            restore::run(&Destination::new(cluster.clone(), name(), kind), read, publish, &print).await.map(drop)
         };
-        // The last request of a killed command may or may not have arrived.
-        let in_flight = Duration::from_millis(self.rng.random_range(0..4));
-        let (closed, mut steps) = (self.nodes.closed_journals(), 0);
+        let (closed, mut steps) = (self.closed_journals(), 0);
         let is_killed = || {
             let (counts, limit) = match kill {
                 Kill::Never => return false,
-                Kill::AfterSteps(limit) => (true, limit),
-                Kill::AfterClosing(limit) => (self.nodes.closed_journals() > closed, limit),
+                Kill::AfterSteps(limit) => (has_read.get(), limit),
+                Kill::AfterClosing(limit) => (self.closed_journals() > closed, limit),
             };
             steps += u32::from(counts);
             steps > limit
         };
-        let ended = timeout(PATIENCE * 3, run_until(is_killed, in_flight, command)).await;
+        let ended = timeout(PATIENCE * 4, run_until(is_killed, in_flight, command)).await;
         self.world.wire.end(OPERATOR, EndOf::Process);
+        if let Some(start) = start.get().filter(|_| kind == FillingKind::Replacement) {
+            self.count_race(start).await;
+        }
         let journal = self.look_at_journal().await.map(|it| (it.id, it.generation, it.closed));
         self.log(format_args!("sees the journal, its generation, and whether it is closed: {journal:?}"));
         ended.ok().flatten().context("the command is killed")?
     }
 
-    /// Reads a source, and checks its content.
-    pub(super) async fn read(&self, source: &Source) -> anyhow::Result<Content> {
+    /// Reads a source, and gives its content to the ledger.
+    pub(super) async fn read(
+        &self,
+        source: &Source,
+        cluster: &Cluster,
+        dialer: &Dialer,
+        print: Print<'_>,
+    ) -> anyhow::Result<Content> {
+        let Work { env, file, .. } = Work::in_memory();
         let content = match source {
-            Source::Adapter(number) => read_file(&self.adapters[*number].client.snapshot().await?).await?,
-            Source::Snapshot(number) => read_file(&self.snapshots[*number]).await?,
+            Source::Adapters(numbers) => {
+                let addresses = Vec::from_iter(numbers.iter().map(|it| self.adapters[*it].machine.host.address()));
+                let addresses = Vec::from_iter(addresses.iter().map(String::as_str));
+                read_furthest(&addresses, |address| Ok((address, dialer.clone())), file, &env, print).await?
+            }
+            Source::Snapshot(number) => {
+                let (mut reader, store) =
+                    (Reader::new(Cursor::new(&self.snapshots[*number]))?, Store::memory(Arc::default()));
+                Content::read(&mut reader, None::<Tail<Empty>>, store, &mut |_, _| ()).await?
+            }
             Source::Directory(directory) => {
                 let (record, store) = (directory.record()?.context("it has no record")?, directory.open()?);
                 let (_, state) = store.load()?.context("the store is empty")?;
-                Content::of_store(record.identity, store, state)
+                read_store((record.identity, store, state), None, print)?
             }
             Source::Archive(timeline, moment) => {
-                let archive = &self.archiver.archive;
-                let (timeline, contents) = match timeline {
-                    Some(timeline) => (*timeline, archive.contents(*timeline).await?),
-                    None => choose(archive, Some(name().as_str()), *moment).await?,
-                };
-                let end = end_in_archive(archive, &contents, *moment).await?;
-                let (journal, history) = ArchivedJournal::open(archive, timeline, end.until).await?;
-                restore(Arc::new(journal), &history, &env()).await?
+                let (archive, timeline) = (&self.surroundings.archive, timeline.map(|it| it.to_string()));
+                Past::of_archive(archive, timeline.as_deref(), Some(name().as_str()), *moment)
+                    .await?
+                    .replay(&env)
+                    .await?
             }
             Source::Journal(name, moment) => {
-                let running: Arc<dyn Journal> = Arc::new(self.nodes.client(OPERATOR).journal(&name.parse()?).await?);
-                let end = end_in_journal(&*running, *moment).await?;
-                let journal = AsOf::new(running, end.until).await?;
-                let history = journal.describe().await?;
-                restore(Arc::new(journal), &history, &env()).await?
+                Past::of_journal(cluster, &name.parse()?, *moment).await?.replay(&env).await?
             }
             Source::Salvage(_) => bail!("only a salvage reads a node's disk"),
         };
@@ -218,14 +234,9 @@ impl Disasters {
         };
         let state =
             State { cluster: claim.journal.lineage.0, revision: content.state().revision(), keys: keys_of(&content)? };
-        self.observations.copy(&source.to_string(), claim.journal.key, claim.position, state);
+        self.ledger.copy(source.to_string(), claim, state);
         Ok(content)
     }
-}
-
-async fn read_file(file: &[u8]) -> anyhow::Result<Content> {
-    let mut reader = Reader::new(Cursor::new(file))?;
-    Content::read(&mut reader, None::<Tail<Empty>>, Store::memory(Arc::default()), &mut |_, _| ()).await
 }
 
 /// The keys of a content, each with the revision of its write, as `restore --file` writes them.
