@@ -2,7 +2,7 @@
 //! that one seed generates. The environment variable `SIM_ADAPTER_SEEDS` sets the number of random worlds, and
 //! `SIM_FIRST` sets the first seed. Half of the worlds have two adapters, half have three.
 
-use super::{assert_found, number, run_scenario, share_of, sim, some_of, text, trace_of};
+use super::{assert_found, number, run_scenario, share_of, sim, text, trace_of};
 
 #[test]
 fn random_worlds_with_adapters_have_no_violation() {
@@ -17,6 +17,7 @@ fn random_worlds_with_adapters_have_no_violation() {
 }
 
 #[test]
+#[ignore = "tests the simulation itself: make test-all"]
 fn a_seed_is_deterministic_with_adapters_too() {
     let args = ["--adapters", "2", "--seed", "3"];
     let once = sim(&args);
@@ -87,14 +88,15 @@ fn a_flooded_partition_fills_alone_and_reopens() {
 
 /// Plants bugs in adapters, and checks that the simulation reports the expected violation for each.
 #[test]
+#[ignore = "tests the simulation itself: make test-all"]
 fn planted_bugs_of_adapters_are_found() {
     let drawn = ["--adapters", "2"];
-    for (bug, world, worlds, expected_texts) in some_of([
+    for (bug, world, worlds, expected_texts) in [
         ("unasked-tail", drawn, 6, &["before the call", "was read after a compaction"][..]),
         ("renumbered", ["--scenario", "ride-on-resent"], 8, &["took effect at"]),
         ("lost-entry", drawn, 4, &["differs from the reference", "state hashes differ", "another state"]),
         ("content-unchecked", ["--scenario", "diverged-uploader"], 3, &["differs from the journal"]),
-    ]) {
+    ] {
         assert_found(bug, &world, worlds, expected_texts);
     }
 }

@@ -4,6 +4,7 @@
 //!
 //! Every seed runs in a `chaos sim` process of its own. The environment variable `SIM_SEEDS` sets the number of random
 //! worlds, and `SIM_FIRST` sets the first seed. Unless `SIM_ALL` is set, a test runs only a small share of its cases.
+//! The tests of the simulation itself are ignored, and `make test-all` runs them.
 
 mod adapters;
 mod fatal;
@@ -45,11 +46,6 @@ fn share_of(count: u64) -> u64 {
     if std::env::var_os("SIM_ALL").is_some() { count } else { count.div_ceil(25) }
 }
 
-/// The cases that this run takes.
-fn some_of<T, const N: usize>(cases: [T; N]) -> impl Iterator<Item = T> {
-    cases.into_iter().take(share_of(N as u64) as usize)
-}
-
 fn run_scenario(scenario: &str, times: u64) {
     let output = sim(&["--scenario", scenario, "--seeds", &format!("0..{}", share_of(times))]);
     let output_text = text(&output);
@@ -68,6 +64,7 @@ fn assert_found(bug: &str, world: &[&str], worlds: u64, expected_texts: &[&str])
 }
 
 #[test]
+#[ignore = "tests the simulation itself: make test-all"]
 fn a_seed_is_deterministic() {
     let mut seen = std::collections::BTreeSet::new();
     for seed in ["8", "21"] {
@@ -93,8 +90,9 @@ fn random_worlds_have_no_violation() {
 /// Each planted bug makes the simulated disks report success falsely, for example for a sync that they skipped. Checks
 /// that the simulation reports the expected violation for each bug.
 #[test]
+#[ignore = "tests the simulation itself: make test-all"]
 fn planted_bugs_are_found() {
-    for (bug, worlds, expected_texts) in some_of([
+    for (bug, worlds, expected_texts) in [
         ("nothing-synced", 24, &["no append succeeds", "an append gets no answer", "BROKEN"][..]),
         ("segments-not-synced", 24, &["was durable there", "was committed"]),
         ("names-not-synced", 24, &["no append succeeds", "an append gets no answer"]),
@@ -103,7 +101,7 @@ fn planted_bugs_are_found() {
             100,
             &["damaged", "does not reach the tail", "no append succeeds", "an append gets no answer", "BROKEN"],
         ),
-    ]) {
+    ] {
         assert_found(bug, &[], worlds, expected_texts);
     }
 }
@@ -111,6 +109,7 @@ fn planted_bugs_are_found() {
 /// At startup, a node must sync the files that it finds, because their data may be only in the page cache. The planted
 /// bug `cache-trusted` skips these syncs, and the scenario `page-cache` must detect that.
 #[test]
+#[ignore = "tests the simulation itself: make test-all"]
 fn a_start_without_a_sync_is_found() {
     assert_found("cache-trusted", &["--scenario", "page-cache"], 60, &["BROKEN", "timed out waiting until"]);
 }

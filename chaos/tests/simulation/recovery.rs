@@ -76,6 +76,7 @@ fn stories_end_as_designed() {
 }
 
 #[test]
+#[ignore = "tests the simulation itself: make test-all"]
 fn a_seed_is_deterministic_with_restores_and_rebuilds_too() {
     let args = ["--scenario", "mixed", "--seed", "3"];
     let traced = sim(&[&args[..], &["--trace", "--log", "info,openraft=off"]].concat());
@@ -83,6 +84,7 @@ fn a_seed_is_deterministic_with_restores_and_rebuilds_too() {
 }
 
 #[test]
+#[ignore = "tests the simulation itself: make test-all"]
 fn planted_bugs_of_recovery_are_found() {
     for (bug, scenario, worlds, expected) in [
         ("archive-spliced", "disasters", 100, "never happened"),

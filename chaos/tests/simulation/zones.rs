@@ -1,6 +1,6 @@
 //! Followers that deliver entries and answer tail checks, with latency between zones.
 
-use super::{assert_found, run_scenario, some_of};
+use super::{assert_found, run_scenario};
 
 #[test]
 fn a_tail_check_includes_what_a_follower_has_delivered() {
@@ -55,14 +55,15 @@ fn a_near_follower_does_not_hide_an_unreachable_leader() {
 }
 
 #[test]
+#[ignore = "tests the simulation itself: make test-all"]
 fn bugs_in_early_delivery_are_found() {
-    for (bug, scenario, expected) in some_of([
+    for (bug, scenario, expected) in [
         ("announced-ignored", "late-reply", "is stale"),
         ("unsynced-announced", "unsynced", "was committed there"),
         ("quorum-read", "lost-batch", "is stale"),
         ("earlier-term", "earlier-term", "an earlier read returned"),
         ("announced-answered", "only-announced", "is not committed"),
-    ]) {
+    ] {
         assert_found(bug, &["--scenario", scenario], 4, &[expected]);
     }
 }
