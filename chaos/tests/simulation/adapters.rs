@@ -6,7 +6,7 @@ use super::{assert_found, number, run_scenario, share_of, sim, text, trace_of};
 
 #[test]
 fn random_worlds_with_adapters_have_no_violation() {
-    let (first, count) = (number("SIM_FIRST", 0), number("SIM_ADAPTER_SEEDS", share_of(100)));
+    let (first, count) = (number("SIM_FIRST", 0), number("SIM_ADAPTER_SEEDS", share_of(100).max(2)));
     let middle = first + count / 2;
     for (adapters, first, end) in [("2", first, middle), ("3", middle, first + count)] {
         let output = sim(&["--adapters", adapters, "--seeds", &format!("{first}..{end}")]);
@@ -37,11 +37,13 @@ fn late_entries_of_a_dead_process_have_no_effect() {
 }
 
 #[test]
+#[ignore = "one world takes seconds: make test-all"]
 fn a_compaction_between_pages_is_reported() {
     run_scenario("compaction-under-page", 10);
 }
 
 #[test]
+#[ignore = "one world takes seconds: make test-all"]
 fn a_lease_survives_an_outage_of_the_journal() {
     run_scenario("renewal-in-outage", 12);
 }
@@ -52,31 +54,37 @@ fn a_duplicate_name_ends_the_new_adapter_only() {
 }
 
 #[test]
+#[ignore = "one world takes seconds: make test-all"]
 fn a_dead_uploader_is_replaced() {
     run_scenario("dead-uploader", 6);
 }
 
 #[test]
+#[ignore = "one world takes seconds: make test-all"]
 fn concurrent_uploads_leave_no_stray_files() {
     run_scenario("two-uploaders", 4);
 }
 
 #[test]
+#[ignore = "one world takes seconds: make test-all"]
 fn no_checkpoint_holds_a_diverged_state() {
     run_scenario("diverged-uploader", 3);
 }
 
 #[test]
+#[ignore = "one world takes seconds: make test-all"]
 fn disks_that_fill_up_during_an_upload_recover() {
     run_scenario("full-disks", 3);
 }
 
 #[test]
+#[ignore = "one world takes seconds: make test-all"]
 fn one_surviving_node_can_restore_the_state_after_a_trim() {
     run_scenario("lost-majority", 4);
 }
 
 #[test]
+#[ignore = "one world takes seconds: make test-all"]
 fn cold_starts_succeed_while_the_journal_is_trimmed() {
     run_scenario("cold-starts", 2);
 }

@@ -59,6 +59,7 @@ fn an_election_succeeds_with_slow_disks() {
 }
 
 #[test]
+#[ignore = "one world takes seconds: make test-all"]
 fn a_follower_behind_a_trim_gets_a_snapshot() {
     run_scenario("behind-a-trim", 40);
 }
@@ -74,6 +75,7 @@ fn a_repair_survives_read_errors_and_bit_flips() {
 }
 
 #[test]
+#[ignore = "one world takes seconds: make test-all"]
 fn the_feature_level_rises_after_a_wait_or_by_command() {
     run_scenario("upgrade", 8);
 }

@@ -4,7 +4,7 @@
 //!
 //! Every seed runs in a `chaos sim` process of its own. The environment variable `SIM_SEEDS` sets the number of random
 //! worlds, and `SIM_FIRST` sets the first seed. Unless `SIM_ALL` is set, a test runs only a small share of its cases.
-//! The tests of the simulation itself are ignored, and `make test-all` runs them.
+//! The slowest scenarios and the tests of the simulation itself are ignored, and `make test-all` runs them.
 
 mod adapters;
 mod fatal;
@@ -43,7 +43,7 @@ fn number(name: &str, default: u64) -> u64 {
 
 /// The part of `count` cases that this run takes.
 fn share_of(count: u64) -> u64 {
-    if std::env::var_os("SIM_ALL").is_some() { count } else { count.div_ceil(25) }
+    if std::env::var_os("SIM_ALL").is_some() { count } else { count.div_ceil(100) }
 }
 
 fn run_scenario(scenario: &str, times: u64) {
