@@ -1,6 +1,6 @@
 //! Replaces the two C library functions through which libraries read the clock and get random bytes.
 //!
-//! Outside a simulation, the replacements behave like the originals. During a simulation, they return values from
+//! Outside a simulation, the substitutes behave like the originals. During a simulation, they return values from
 //! [`chaos_sim::clock`], so that hash maps and library timers behave the same in every run of a seed. Only the `chaos`
 //! program is linked with this module; no production binary is.
 #![expect(unsafe_code, reason = "overriding C library functions needs their raw C signatures")]

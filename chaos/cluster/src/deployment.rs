@@ -158,7 +158,7 @@ impl Setup {
             setup: self,
             tls,
             tools: AtomicUsize::new(0),
-            spare_ports: AtomicUsize::new(1),
+            free_ports: AtomicUsize::new(1),
             ports: Ports::claim()?,
             memory: memory.transpose()?,
             dir,
@@ -192,7 +192,7 @@ pub struct Deployment {
     /// The number of commands that were spawned.
     tools: AtomicUsize,
     /// The number of spare ports that are taken. The first is the archiver's.
-    spare_ports: AtomicUsize,
+    free_ports: AtomicUsize,
     ports: Ports,
     /// The last fields, so that the directories are removed after everything else is dropped.
     memory: Option<TempDir>,
@@ -336,7 +336,7 @@ impl Deployment {
 
     /// An address for a program of the caller. No other process on this machine gets it.
     pub fn spare_address(&self) -> SocketAddr {
-        self.spare(self.spare_ports.fetch_add(1, Ordering::Relaxed))
+        self.spare(self.free_ports.fetch_add(1, Ordering::Relaxed))
     }
 
     /// The last five of each server's ten ports are spare.

@@ -140,7 +140,7 @@ impl Node {
         self.process.send(Signal::Continue);
     }
 
-    /// Deletes its data directory, as after a disk replacement. The node must be stopped.
+    /// Deletes its data directory, as if its disk was replaced. The node must be stopped.
     pub fn wipe(&self) -> anyhow::Result<()> {
         ensure!(!self.runs(), "{} is running: stop it before wiping its disk", self.name());
         match std::fs::remove_dir_all(self.dir()) {

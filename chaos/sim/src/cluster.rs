@@ -149,20 +149,21 @@ impl TestCluster {
     }
 
     /// Waits until all member changes have finished. If a node had bit flips on its disk (`World::bad_disk`), also
-    /// waits until that node is healthy again, and replaces it if it is fenced or cannot be repaired.
+    /// waits until that node is healthy again, and replaces it if it is quarantined or cannot be repaired.
     async fn settled(&self, deadline: Instant) -> anyhow::Result<()> {
         loop {
             let members = self.world.members();
             if !self.operator.is_busy() && !members.changing {
                 // A bit flip can destroy synced data in a way that the node cannot detect. The node then lacks entries
-                // that it acknowledged, so the cluster is right to fence it. Replace that node, as an operator would.
-                // Any other fenced node fails the run.
+                // that it acknowledged, so the cluster is right to quarantine it. Replace that node, as an operator
+                // would. Any other quarantined node fails the run.
                 let bad = *self.world.bad_disk.lock();
-                let fenced = |(id, host, _): &&(_, Host, _)| members.fenced.contains(id) && bad == Some(*host);
-                match members.list.iter().find(fenced) {
+                let quarantined =
+                    |(id, host, _): &&(_, Host, _)| members.quarantined.contains(id) && bad == Some(*host);
+                match members.list.iter().find(quarantined) {
                     Some((_, host, _)) => drop(self.operator.wipe(*host)),
                     None => {
-                        ensure!(members.fenced.is_empty(), "nodes are fenced: {:?}", members.fenced);
+                        ensure!(members.quarantined.is_empty(), "nodes are quarantined: {:?}", members.quarantined);
                         let bad = bad.filter(|host| self.operator.is_used(*host));
                         match bad.map_or(DiskState::Healthy, |host| self.disk_state(host)) {
                             DiskState::Healthy => return Ok(()),

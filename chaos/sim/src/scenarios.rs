@@ -60,7 +60,7 @@ pub enum Scenario {
     /// Like `OldBackup`, and then the leader loses power. Neither remaining node may be elected, because one was cut
     /// off and missed entries, and the other lost entries that it had acknowledged.
     LostVoter,
-    /// The current leader is fenced, as if it had lost acknowledged entries.
+    /// The current leader is quarantined, as if it had lost acknowledged entries.
     LostLeader,
     /// The leader loses power while every disk needs longer than an election timeout for a sync.
     SlowDisks,
@@ -446,16 +446,16 @@ async fn old_backup(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resu
         node.damage_and_cut(cluster.journals[0].id().0, &first)?;
         node.set_enabled(true);
     }
-    eventually("the leader fences the node", || !cluster.world.members().fenced.is_empty()).await?;
-    // The other nodes must keep committing, but send nothing to the fenced node, because refilling its log would hide
-    // that it lost data.
+    eventually("the leader quarantines the node", || !cluster.world.members().quarantined.is_empty()).await?;
+    // The other nodes must keep committing, but send nothing to the quarantined node, because refilling its log would
+    // hide that it lost data.
     let last = group(cluster, a).and_then(|group| group.replica().log().last());
     for _ in 0..10 {
         ensure!(matches!(cluster.append().await, Outcome::Committed(_)), "the other nodes refused an entry");
     }
     ensure!(
         group(cluster, a).and_then(|group| group.replica().log().last()) == last,
-        "the fenced node received entries"
+        "the quarantined node received entries"
     );
     ensure!(cluster.operator.wipe(a), "the node cannot be replaced now");
     cluster.recovers().await
@@ -470,11 +470,11 @@ async fn lost_voter(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resu
         ensure!(matches!(cluster.append().await, Outcome::Committed(_)), "two of three nodes refused an entry");
     }
     node.put_disk(backup);
-    let knows_it_is_fenced = || {
+    let knows_it_is_quarantined = || {
         let groups = cluster.world.node(a).server().and_then(|server| server.groups());
         groups.is_some_and(|groups| groups.shared().peers.quarantined().contains(groups.shared().node()))
     };
-    eventually("the node learns that it is fenced", knows_it_is_fenced).await?;
+    eventually("the node learns that it is quarantined", knows_it_is_quarantined).await?;
     // Node `a` lost the new entries and `b` never got them, so only the leader has them. Once the leader is down, `a`
     // and `b` must not elect a new one.
     let holder = cluster.world.node(leader).clone();
@@ -503,7 +503,7 @@ async fn lost_leader(cluster: &mut TestCluster) -> anyhow::Result<()> {
         .and_then(|server| server.groups())
         .context("the catalogue's leader does not run")?;
     catalogue.system().command(&Command::Quarantine { node: lost.0 }).await?;
-    // The fenced node must give up its leaderships, because a group cannot commit the replacement of that node while
+    // The quarantined node must give up its leaderships, because a group cannot commit the exchange of that node while
     // the node leads it.
     let groups = [cluster.journals[0].id(), JournalId::SYSTEM];
     let led_elsewhere = |group: &JournalId| cluster.world.leader(group.0).is_some_and(|host| host != leader);
@@ -574,7 +574,7 @@ async fn last_flip(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resul
     eventually("the process has ended", || node.server().is_none()).await?;
     let proven = node.flip_last(cluster.journals[0].id().0)?;
     // In half of the runs, force a new election. The new leader does not know what node `a` acknowledged earlier. So if
-    // `a` has lost an entry, that leader sends the entry again instead of fencing `a`.
+    // `a` has lost an entry, that leader sends the entry again instead of quarantining `a`.
     let new_leader = rng.random_bool(0.5);
     if new_leader {
         cluster.world.node(leader).end(End::Kill, "a fault");
@@ -588,11 +588,12 @@ async fn last_flip(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Resul
     }
     // If recovery can prove that the damaged frame was synced, the node repairs the frame from its peers. Otherwise
     // recovery cuts the frame as a torn write. The leader then either sends the entry again or, if it remembers the
-    // node's acknowledgement, fences the node.
-    let fenced = || !cluster.world.members().fenced.is_empty();
-    eventually("the node gets the missing entry or is fenced", || has_entry(cluster, a, &entry) || fenced()).await?;
-    if fenced() {
-        ensure!(!proven && !new_leader, "the node was fenced although it could have been repaired");
+    // node's acknowledgement, quarantines the node.
+    let quarantined = || !cluster.world.members().quarantined.is_empty();
+    eventually("the node gets the missing entry or is quarantined", || has_entry(cluster, a, &entry) || quarantined())
+        .await?;
+    if quarantined() {
+        ensure!(!proven && !new_leader, "the node was quarantined although it could have been repaired");
         ensure!(cluster.operator.wipe(a), "the node cannot be replaced now");
     }
     cluster.recovers().await

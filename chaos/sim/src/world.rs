@@ -137,7 +137,7 @@ impl World {
                     })
                     .collect(),
                 changing: catalogue.change.is_some(),
-                fenced: catalogue.quarantined.iter().map(|id| NodeId(*id)).collect(),
+                quarantined: catalogue.quarantined.iter().map(|id| NodeId(*id)).collect(),
             });
             best = Some((applied, members));
         }
@@ -210,7 +210,7 @@ impl World {
 pub struct Members {
     pub list: Vec<(NodeId, Host, bool)>,
     pub changing: bool,
-    pub fenced: Vec<NodeId>,
+    pub quarantined: Vec<NodeId>,
 }
 
 impl Members {

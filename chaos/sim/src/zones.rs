@@ -154,7 +154,7 @@ async fn lost_batch(cluster: &mut TestCluster) -> anyhow::Result<()> {
     }
     ensure!(check(cluster, f).await.is_none(), "a follower that has lost entries answered a tail check");
     cut(cluster, l, g, false);
-    eventually("the leader fences the follower", || !cluster.world.members().fenced.is_empty()).await?;
+    eventually("the leader quarantines the follower", || !cluster.world.members().quarantined.is_empty()).await?;
     ensure!(cluster.operator.wipe(f), "the node cannot be replaced now");
     Ok(())
 }

@@ -78,7 +78,7 @@ async fn the_pages_on_backup_and_lost_majority_work_as_written() {
     let printed = operator.run("Restore");
     all_serve(cluster, adapters, "a").await;
     let closed = printed.split('`').find(|word| word.starts_with("kubernetes.closed-")).unwrap();
-    operator.replacements.push(("kubernetes.closed-3", closed.into()));
+    operator.substitutions.push(("kubernetes.closed-3", closed.into()));
     operator.run("Restore");
 
     let nodes = cluster.nodes();
@@ -147,7 +147,7 @@ struct Operator {
     blocks: BTreeMap<String, VecDeque<String>>,
     /// The command that sets up the shell.
     setup: String,
-    replacements: Vec<(&'static str, String)>,
+    substitutions: Vec<(&'static str, String)>,
     /// The value of the variable `MOMENT`.
     moment: Instant,
     dir: PathBuf,
@@ -171,7 +171,7 @@ impl Operator {
             assert!(lines.filter(|line| !line.ends_with('\\')).count() <= COMMANDS_MAX, "{heading}");
         }
         let text = |path: PathBuf| path.display().to_string();
-        let mut replacements = vec![
+        let mut substitutions = vec![
             ("10.0.2.1:2379", old.endpoint().to_string()),
             ("127.0.0.1:2384", deployment.spare_address().to_string()),
             ("127.0.0.1:2399", deployment.spare_address().to_string()),
@@ -190,11 +190,11 @@ impl Operator {
             ("etcd-client.crt", "client.pem".into()),
             ("etcd-client.key", "client.key".into()),
         ];
-        replacements.extend(["10.0.0.1:7400", "10.0.0.2:7400", "10.0.0.3:7400"].into_iter().zip(cluster.endpoints()));
+        substitutions.extend(["10.0.0.1:7400", "10.0.0.2:7400", "10.0.0.3:7400"].into_iter().zip(cluster.endpoints()));
         let endpoints = deployment.endpoints();
-        replacements.extend(["10.0.0.11:2379", "10.0.0.12:2379", "10.0.0.13:2379"].into_iter().zip(endpoints));
+        substitutions.extend(["10.0.0.11:2379", "10.0.0.12:2379", "10.0.0.13:2379"].into_iter().zip(endpoints));
         let certificates = cluster.certificate_files("client").unwrap().ca.parent().unwrap().into();
-        Some(Operator { blocks, setup, replacements, moment: Instant::now(), dir: dir.into(), certificates })
+        Some(Operator { blocks, setup, substitutions, moment: Instant::now(), dir: dir.into(), certificates })
     }
 
     /// The next block below this heading.
@@ -220,7 +220,7 @@ impl Operator {
     }
 
     fn shell(&self, script: &str) -> Command {
-        let script = self.replacements.iter().fold(script.to_owned(), |script, (from, to)| script.replace(from, to));
+        let script = self.substitutions.iter().fold(script.to_owned(), |script, (from, to)| script.replace(from, to));
         let path = format!("{}:{}", self.dir.display(), std::env::var("PATH").unwrap());
         let moment = std::time::SystemTime::now() - self.moment.elapsed();
         let moment_ms = moment.duration_since(std::time::UNIX_EPOCH).unwrap().as_millis() as u64;

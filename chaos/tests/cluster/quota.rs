@@ -10,7 +10,7 @@ use crate::support::eventually;
 
 /// Small segments, so that a trim can delete files.
 const FLAGS: [&str; 2] = ["--segment-size=1MiB", "--entry-max=256KiB"];
-/// The smallest allowed quota. It covers two segments: the segment being written, and the preallocated spare segment.
+/// The smallest allowed quota. It covers two segments: the segment being written, and the preallocated segment.
 const QUOTA: u64 = 2 << 20;
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! The data directory under an operator who errs: stock etcd meets the fence, files are deleted, and
+//! The data directory under an operator who errs: stock etcd meets the guard file, files are deleted, and
 //! `--force-new-cluster` is used and forgotten.
 
 use std::process::Command;
@@ -55,17 +55,17 @@ async fn stock_etcd_exits_on_a_forming_and_on_a_formed_directory() {
 }
 
 #[tokio::test]
-async fn a_deleted_fence_is_set_again_unless_stock_etcd_came_first() {
+async fn a_deleted_guard_file_is_set_again_unless_stock_etcd_came_first() {
     let Some(stock) = stock("3.7") else { return };
     let members = Deployment::members(1).stock(stock).start().await.unwrap();
     let (member, writer) = (&members[0], members.record());
-    let fence = member.data_dir().join("member/snap");
-    std::fs::remove_file(&fence).unwrap();
-    member.wait_until("fenced again", async || fence.is_file()).await.unwrap();
+    let guard_file = member.data_dir().join("member/snap");
+    std::fs::remove_file(&guard_file).unwrap();
+    member.wait_until("guarded again", async || guard_file.is_file()).await.unwrap();
     let written = writer.check(&members).await.unwrap();
 
     member.stop().await.unwrap();
-    std::fs::remove_file(&fence).unwrap();
+    std::fs::remove_file(&guard_file).unwrap();
     member.replace(Program::Stock).await.unwrap();
     member.stop().await.unwrap();
     let before = files(member);
@@ -77,7 +77,7 @@ async fn a_deleted_fence_is_set_again_unless_stock_etcd_came_first() {
     }
     member.replace(Program::Ours).await.unwrap();
     written.check(member).await.unwrap();
-    assert!(fence.is_file());
+    assert!(guard_file.is_file());
 }
 
 #[tokio::test]

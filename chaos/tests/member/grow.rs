@@ -14,7 +14,7 @@ const PAGE: &str = include_str!("../../../docs/operations/grow.md");
 struct Growth {
     members: Deployment,
     writer: Recorder,
-    replacements: Vec<(String, String)>,
+    substitutions: Vec<(String, String)>,
     _nodes: Vec<Running>,
 }
 
@@ -24,7 +24,7 @@ impl Growth {
         let tls = members.dir().join("tls");
         let CertificateFiles { ca, cert, key } = certificate_files(&tls, "m0");
         let files = [("ca.crt", ca), ("peer.crt", cert), ("peer.key", key)];
-        let mut replacements: Vec<_> =
+        let mut substitutions: Vec<_> =
             files.map(|(name, file)| (format!("/etc/kubernetes/pki/etcd/{name}"), file.display().to_string())).into();
         let mut nodes = Vec::new();
         for (number, member) in members.iter().enumerate() {
@@ -35,17 +35,17 @@ impl Growth {
             node.arg("--tls-peer-names=m*").arg("--data-dir").arg(members.dir().join(&name));
             node.arg("--ca-file").arg(ca).arg("--cert-file").arg(cert).arg("--key-file").arg(key);
             nodes.push(members.spawn(node).unwrap());
-            replacements.push((format!("10.0.0.{}:7400", number + 1), address));
-            replacements.push((format!("10.0.0.1{}:2380", number + 1), member.peer_endpoint().to_string()));
+            substitutions.push((format!("10.0.0.{}:7400", number + 1), address));
+            substitutions.push((format!("10.0.0.1{}:2380", number + 1), member.peer_endpoint().to_string()));
         }
-        Growth { writer: members.record(), members, replacements, _nodes: nodes }
+        Growth { writer: members.record(), members, substitutions, _nodes: nodes }
     }
 
     /// The part of the page's section that follows `after`, up to `until`.
     fn text(&self, section: &str, after: &str, until: &str) -> String {
         let section = PAGE.split("\n## ").find(|it| it.starts_with(section)).unwrap();
         let text = section.split(after).nth(1).unwrap().split(until).next().unwrap().to_owned();
-        self.replacements.iter().fold(text, |text, (from, to)| text.replace(from, to))
+        self.substitutions.iter().fold(text, |text, (from, to)| text.replace(from, to))
     }
 
     /// Runs the commands of a step, and returns their output.

@@ -63,15 +63,16 @@ async fn revisions_leases_users_and_the_member_id_are_kept() {
         assert!(std::fs::read(before.join("snap/db")).unwrap() == database, "{version}");
         assert!(before.join("wal").read_dir().unwrap().next().is_some(), "{version}");
 
-        // A manifest that is rolled back meets the fence.
+        // A manifest that is rolled back meets the guard file.
         member.stop().await.unwrap();
         member.start_as(Program::Stock).unwrap();
         assert!(!member.wait_end().await.unwrap().success(), "{version}");
     }
 }
 
-/// Each round is killed later than the one before. Whenever the fence is not there yet, stock etcd serves again and
-/// takes more writes, which the next takeover must not miss. etcd is killed too, so its last writes are only in its log.
+/// Each round is killed later than the one before. Whenever the guard file is not there yet, stock etcd serves again
+/// and takes more writes, which the next takeover must not miss. etcd is killed too, so its last writes are only in its
+/// log.
 #[tokio::test]
 async fn a_takeover_may_be_killed_at_any_time() {
     let Some(stock) = stock("3.6") else { return };
@@ -91,14 +92,14 @@ async fn a_takeover_may_be_killed_at_any_time() {
         member.start_as(Program::Ours).unwrap();
         member.wait_until("taking over", async || member.log_text().matches(BEGINS).count() > begun).await.unwrap();
         let deadline = Instant::now() + delay;
-        // The last round is killed as soon as the fence is there.
+        // The last round is killed as soon as the guard file is there.
         while Instant::now() < deadline && dir.join("snap").is_dir() {
             sleep(Duration::from_millis(1)).await;
         }
         member.kill9();
         (delay, rounds) = (delay * 2 + Duration::from_millis(10), rounds + 1);
     }
-    println!("the fence was set in round {rounds}");
+    println!("the guard file was set in round {rounds}");
     member.replace(Program::Ours).await.unwrap();
     assert_eq!(member.engine().await, Some(Engine::Journal));
     assert!(!dir.join("wal").exists());

@@ -5,7 +5,7 @@ use local_cluster::members::{Engine, Program};
 
 /// Only the supervisor is killed, so its children must end with it, or they would keep the ports and the directory.
 #[tokio::test]
-async fn a_killed_member_keeps_its_writes_and_its_fence() {
+async fn a_killed_member_keeps_its_writes_and_its_guard_file() {
     let members = Deployment::members(1).start().await.unwrap();
     let (member, writer) = (&members[0], members.record());
     writer.wait_for_write(member).await.unwrap();

@@ -49,7 +49,7 @@ fn a_node_that_lost_acknowledged_entries_does_not_vote() {
 }
 
 #[test]
-fn a_fenced_leader_steps_down_and_can_be_replaced() {
+fn a_quarantined_leader_steps_down_and_can_be_replaced() {
     run_scenario("lost-leader", 4);
 }
 

@@ -7,12 +7,12 @@
 mod adapters;
 mod disks;
 mod document;
+mod exchange;
 mod failover;
 mod idle;
 mod large;
 mod members;
 mod plan;
-mod replacement;
 mod restart;
 mod samples;
 mod table;
@@ -40,7 +40,7 @@ pub async fn measure(plan: &Plan) -> Table {
         let result = failover::measure(plan, &mut table).await;
         table.record_part("failover", result);
     }
-    replacement::measure(plan, &mut table).await;
+    exchange::measure(plan, &mut table).await;
     if plan.wants(&disks::NAMES) {
         let result = disks::measure(plan, &mut table).await;
         table.record_part("disks", result);

@@ -160,7 +160,7 @@ fn job_of(member: &Member, log: &mut Log) -> u32 {
 /// The others commit while the member is down. It then starts alone, first as stock etcd.
 #[tokio::test]
 #[ignore = "run by `make soak`"]
-async fn a_fenced_member_serves_nothing_before_the_verdict() {
+async fn a_guarded_member_serves_nothing_before_the_verdict() {
     let Some(members) = three(4).await else { return };
     let writer = members.record();
     for to in [Engine::Journal, Engine::Etcd] {

@@ -75,7 +75,8 @@ fn tried(member: &Member) -> PathBuf {
 }
 
 fn is_undecided(member: &Member) -> bool {
-    std::fs::read_to_string(member.data_dir().join("member/snap")).is_ok_and(|fence| fence.contains("undecided: "))
+    std::fs::read_to_string(member.data_dir().join("member/snap"))
+        .is_ok_and(|guard_file| guard_file.contains("undecided: "))
 }
 
 /// Waits until the switch has committed or was rolled back. Returns the engine that serves on all these members.

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 use super::super::{Plan, print_step};
 
 /// A run is aborted when the machine has fewer bytes of memory or of disk left than this.
-const SPARE_BYTES: u64 = 1 << 30;
+const MARGIN_BYTES: u64 = 1 << 30;
 /// Disk space in bytes that a node needs beside its data: its `space-low`, and segments that are not full.
 const NODE_BYTES: u64 = 3 << 29;
 const PRINT_EVERY: Duration = Duration::from_secs(30);
@@ -118,7 +118,7 @@ impl LargeStore {
         let disk = plan.fresh(name)?;
         let memory = tempdir_in_memory().context("not enough memory for the adapter's store")?;
         let free_memory = procfs::available_bytes().unwrap_or(0).min(procfs::free_bytes(memory.path())?);
-        let free_disk = procfs::free_bytes(disk.path())?.saturating_sub(SPARE_BYTES);
+        let free_disk = procfs::free_bytes(disk.path())?.saturating_sub(MARGIN_BYTES);
         let [least, most] = needs.disk.map(|bytes| bytes + NODE_BYTES);
         for (what, needed, free) in [("memory", needs.memory, free_memory), ("disk", least, free_disk)] {
             ensure!(needed <= free, "needs {:.1} GB of {what}, but only {:.1} GB can be used", gb(needed), gb(free));
@@ -170,8 +170,8 @@ impl LargeStore {
         loop {
             sleep(Duration::from_secs(1)).await;
             self.sample();
-            ensure!(procfs::available_bytes().is_none_or(|free| free > SPARE_BYTES), "the memory is running out");
-            ensure!(procfs::free_bytes(self.deployment.dir())? > SPARE_BYTES, "the disk is running out");
+            ensure!(procfs::available_bytes().is_none_or(|free| free > MARGIN_BYTES), "the memory is running out");
+            ensure!(procfs::free_bytes(self.deployment.dir())? > MARGIN_BYTES, "the disk is running out");
             if printed.elapsed() >= PRINT_EVERY {
                 printed = Instant::now();
                 self.print(name, began.elapsed()).await;

@@ -1,4 +1,4 @@
-//! Watches the catalogues and Raft groups of all nodes: counts replacement steps and rebuilds, and checks the voters.
+//! Watches the catalogues and Raft groups of all nodes: counts exchange steps and rebuilds, and checks the voters.
 //!
 //! In every catalogue and in every voter set of every group, the number of voters is the initial one, and no zone has a
 //! majority. The checks of Raft ([`Invariants::check_group`]) apply to each cluster separately.
@@ -34,7 +34,7 @@ pub struct Members {
 #[derive(Default)]
 struct Seen {
     clusters: BTreeMap<u128, Invariants>,
-    /// The replacement steps of all clusters: the time in milliseconds, and the text.
+    /// The exchange steps of all clusters: the time in milliseconds, and the text.
     steps: BTreeSet<(u64, String)>,
     checkpoints: BTreeSet<(u128, u64)>,
     /// The voter sets that were reported as wrong, so that each is reported once.

@@ -186,7 +186,7 @@ async fn an_operator_may_finish_what_the_cluster_has_begun() {
 
 #[tokio::test]
 #[ignore = "takes over a minute: make soak runs it"]
-async fn no_step_is_taken_if_replacement_is_off() {
+async fn no_step_is_taken_if_automatic_exchange_is_off() {
     let test = begin(1, Duration::ZERO).await;
     unmount(&test, 1).await;
     // With the default setting, the first step would come after 55 s.

@@ -1,4 +1,4 @@
-//! How long automatic replacement takes with the default settings, and what the clients of an adapter notice. The node
+//! How long automatic exchange takes with the default settings, and what the clients of an adapter notice. The node
 //! that fails is the leader of the adapter's journal.
 
 use std::time::Duration;
