@@ -17,12 +17,8 @@ use crate::world::{World, bytes};
 /// machines.
 const READY_WITHIN: Duration = Duration::from_millis(if cfg!(debug_assertions) { 500 } else { 50 });
 
-/// The program `etcd-adapter`. It belongs to another package, so cargo does not name it, and does not build it for
-/// these tests.
 fn program() -> std::path::PathBuf {
-    let path = std::env::current_exe().unwrap().ancestors().nth(2).unwrap().join("etcd-adapter");
-    assert!(path.is_file(), "there is no {}: build it first (cargo build --workspace --bins)", path.display());
-    path
+    local_cluster::sibling_program("etcd-adapter").unwrap()
 }
 
 async fn hash(args: Vec<String>) -> Output {
