@@ -191,7 +191,7 @@ pub struct Deployment {
     tls: Option<PathBuf>,
     /// The number of commands that were spawned.
     tools: AtomicUsize,
-    /// The number of spare ports that are taken. The first is the archiver's.
+    /// The number of free ports that are taken. The first is the archiver's.
     free_ports: AtomicUsize,
     ports: Ports,
     /// The last fields, so that the directories are removed after everything else is dropped.
@@ -335,12 +335,12 @@ impl Deployment {
     }
 
     /// An address for a program of the caller. No other process on this machine gets it.
-    pub fn spare_address(&self) -> SocketAddr {
-        self.spare(self.free_ports.fetch_add(1, Ordering::Relaxed))
+    pub fn free_address(&self) -> SocketAddr {
+        self.free(self.free_ports.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// The last five of each server's ten ports are spare.
-    fn spare(&self, index: usize) -> SocketAddr {
+    /// The last five of each server's ten ports are free.
+    fn free(&self, index: usize) -> SocketAddr {
         local(self.ports.of(index / 5, 5 + index as u16 % 5))
     }
 
@@ -378,7 +378,7 @@ impl Deployment {
 
     /// The address of the archiver's metrics.
     pub fn archiver_metrics(&self) -> SocketAddr {
-        self.spare(0)
+        self.free(0)
     }
 }
 

@@ -100,7 +100,7 @@ async fn mt_11_a_snapshot_and_an_archived_moment_become_journals() {
     assert_eq!(snapshot_status(&past_file)["revision"], revision);
     run(&["import", &past_file], &journal_flags(cluster, "operator", "file")).unwrap();
 
-    let url = format!("http://{}", deployment.spare_address());
+    let url = format!("http://{}", deployment.free_address());
     let mut command = deployment.tool("etcd-adapter", &["archive", "serve", "--from", &archive, &moment()]);
     command.args(["--", "--listen-client-urls", &url, "--advertise-client-urls", &url]);
     let past = deployment.spawn(command).unwrap();

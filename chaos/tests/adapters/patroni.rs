@@ -25,7 +25,7 @@ struct Database {
 impl Database {
     fn start(number: usize, dir: &Path, programs: &str, deployment: &Deployment) -> Database {
         let (rest, sql, etcd) =
-            (deployment.spare_address(), deployment.spare_address(), deployment.endpoints().join(","));
+            (deployment.free_address(), deployment.free_address(), deployment.endpoints().join(","));
         let (data, at) = (dir.join(format!("data{number}")), dir.display());
         let config = format!(
             "scope: test\n\

@@ -173,8 +173,8 @@ impl Operator {
         let text = |path: PathBuf| path.display().to_string();
         let mut substitutions = vec![
             ("10.0.2.1:2379", old.endpoint().to_string()),
-            ("127.0.0.1:2384", deployment.spare_address().to_string()),
-            ("127.0.0.1:2399", deployment.spare_address().to_string()),
+            ("127.0.0.1:2384", deployment.free_address().to_string()),
+            ("127.0.0.1:2399", deployment.free_address().to_string()),
             ("s3://backup/prod", text(dir.join("archive"))),
             ("/var/cache/etcd-archiver", text(dir.into())),
             ("/etc/etcd-archiver/ca.crt", "ca.pem".into()),

@@ -259,7 +259,7 @@ impl Prometheus {
              - {{job_name: etcd-adapter, static_configs: [{{targets: {adapters:?}}}]}}\n"
         );
         std::fs::write(dir.join("prometheus.yml"), config).unwrap();
-        let address = deployment.spare_address();
+        let address = deployment.free_address();
         let mut command = Command::new(programs.join("prometheus"));
         command
             .arg(format!("--config.file={}", dir.join("prometheus.yml").display()))

@@ -17,7 +17,7 @@ async fn api_servers_use_unix_sockets_and_tls() {
     issue(&tls, &[ADAPTER]).unwrap();
     let serving = certificate_files(&tls, ADAPTER);
     let socket = format!("unix://{}", deployment.path("etcd.sock"));
-    let https = format!("https://{}", deployment.spare_address());
+    let https = format!("https://{}", deployment.free_address());
     deployment[0].set_flags([
         format!("--listen-client-http-urls={socket},{https}"),
         format!("--cert-file={}", serving.cert.display()),

@@ -124,7 +124,7 @@ async fn kubectl_shows_an_earlier_moment_beside_the_present() {
         stack.deployment.cluster().journal("kubernetes").await.unwrap().check_tail().await.unwrap().tail.to_string();
     stack.plane.kubectl(&present, &["create", "namespace", "later"]).unwrap();
 
-    let address = stack.deployment.spare_address();
+    let address = stack.deployment.free_address();
     let url = format!("http://{address}");
     let mut command =
         stack.deployment.tool("etcd-adapter", &["archive", "serve", "--from=journal:kubernetes", "--at", &moment]);

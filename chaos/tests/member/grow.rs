@@ -28,7 +28,7 @@ impl Growth {
             files.map(|(name, file)| (format!("/etc/kubernetes/pki/etcd/{name}"), file.display().to_string())).into();
         let mut nodes = Vec::new();
         for (number, member) in members.iter().enumerate() {
-            let (name, address) = (format!("m{}", number + 7), members.spare_address().to_string());
+            let (name, address) = (format!("m{}", number + 7), members.free_address().to_string());
             let CertificateFiles { ca, cert, key } = certificate_files(&tls, &name);
             let mut node = Command::new(sibling_program("journal-server").unwrap());
             node.args(["--join", "--name", &name, "--listen", &address, "--advertise", &address]);
