@@ -16,7 +16,8 @@ use std::process::{Command, Output, Stdio};
 /// Runs `chaos sim` with these arguments.
 fn sim(args: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_chaos"));
-    let output = command.arg("sim").args(args).stdin(Stdio::null()).output();
+    // CI runs worlds at the lowest priority, where one may get no CPU time for minutes without being hung.
+    let output = command.args(["sim", "--timeout=1800"]).args(args).stdin(Stdio::null()).output();
     output.expect("the chaos program is built")
 }
 
