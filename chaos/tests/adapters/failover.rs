@@ -19,10 +19,10 @@ const WRITERS: u64 = 4;
 struct SteadyLoad(Child, BufReader<std::process::ChildStdout>);
 
 impl SteadyLoad {
-    fn begin(deployment: &Deployment, duration: Duration) -> Option<SteadyLoad> {
+    fn begin(deployment: &Deployment, duration: Duration, flags: &[&str]) -> Option<SteadyLoad> {
         let mut command = Command::new(peer("clients")?);
         command.arg(format!("--endpoints={}", deployment[0].endpoint()));
-        command.arg(format!("--steady={}s", duration.as_secs()));
+        command.arg(format!("--steady={}s", duration.as_secs())).args(flags);
         let mut clients = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
         let mut stdout_reader = BufReader::new(clients.stdout.take().unwrap());
         let mut line = String::new();
@@ -57,7 +57,8 @@ async fn a_crash_fails_only_writes_in_flight_an_upgrade_fails_none() {
         metric_value(first, "adapter_standby_adapters").await == 1
     })
     .await;
-    let Some(steady) = SteadyLoad::begin(&deployment, Duration::from_secs(24)) else { return };
+    // In a drain, a serializable read can still go back (ADR 13), so this load has none.
+    let Some(steady) = SteadyLoad::begin(&deployment, Duration::from_secs(24), &["--linearizable"]) else { return };
     sleep(Duration::from_secs(2)).await;
     first.kill_child("child").unwrap();
     sleep(Duration::from_secs(2)).await;
@@ -76,7 +77,7 @@ async fn a_crash_fails_only_writes_in_flight_an_upgrade_fails_none() {
 #[tokio::test]
 async fn without_a_standby_clients_wait_for_the_restart() {
     let deployment = Deployment::separate(1).start().await.unwrap();
-    let Some(steady) = SteadyLoad::begin(&deployment, Duration::from_secs(6)) else { return };
+    let Some(steady) = SteadyLoad::begin(&deployment, Duration::from_secs(6), &[]) else { return };
     sleep(Duration::from_secs(2)).await;
     deployment[0].kill_child("child").unwrap();
     let report = steady.end().await;
@@ -88,7 +89,7 @@ async fn without_a_standby_clients_wait_for_the_restart() {
 async fn a_frozen_adapter_is_killed_and_its_clients_fail_over() {
     let deployment = Deployment::separate(2).start().await.unwrap();
     let first = &deployment[0];
-    let Some(steady) = SteadyLoad::begin(&deployment, Duration::from_secs(20)) else { return };
+    let Some(steady) = SteadyLoad::begin(&deployment, Duration::from_secs(20), &[]) else { return };
     sleep(Duration::from_secs(2)).await;
     let child = first.child("child").expect("the adapter process is running");
     assert!(Command::new("kill").args(["-STOP", &child.to_string()]).status().unwrap().success());
@@ -154,7 +155,7 @@ async fn clients_of_a_cut_off_adapter_fail_over_and_return() {
         metric_value(first, "adapter_standby_adapters").await == 1
     })
     .await;
-    let Some(steady) = SteadyLoad::begin(&deployment, Duration::from_secs(30)) else { return };
+    let Some(steady) = SteadyLoad::begin(&deployment, Duration::from_secs(30), &[]) else { return };
     sleep(Duration::from_secs(1)).await;
     let child = first.child("child");
 
