@@ -49,7 +49,8 @@ async fn the_files_run_a_cluster_with_rules_and_are_renewed() {
     };
     for node in cluster.nodes() {
         let rules = format!("--tls-peer-names=journal:node:* --rules={}/rules.toml", pki.display());
-        node.set_flags(format!("{} {rules}", flags(&format!("node-{}", node.name()))).split(' '));
+        let own = flags(&format!("node-{}", node.name())).replace("--journal-", "--");
+        node.set_flags(format!("{own} {rules}").split(' '));
         node.start().unwrap();
     }
     cluster.wait_ready().await.unwrap();
