@@ -63,11 +63,14 @@ mod tests {
     fn close_during_the_exit() {
         static OPEN: Mutex<Option<Database>> = Mutex::new(None);
         extern "C" fn close() {
-            std::thread::spawn(|| drop(OPEN.lock().take()));
+            let Some(database) = OPEN.lock().take() else { return };
+            std::thread::spawn(|| drop(database));
             std::thread::sleep(Duration::from_millis(300));
         }
-        // Registered first, so it runs after RocksDB's static objects are destroyed.
-        at_exit(close);
+        #[expect(unsafe_code, reason = "only these functions run after RocksDB's static objects are destroyed")]
+        #[unsafe(link_section = ".fini_array")]
+        #[used]
+        static CLOSE: extern "C" fn() = close;
         *OPEN.lock() = Some(Database::new(DB::open_default(tempfile::tempdir().unwrap().path()).unwrap()));
     }
 
