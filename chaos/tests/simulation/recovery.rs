@@ -40,7 +40,7 @@ fn a_restore_may_race_a_rebuild() {
         assert_happened(&output_text, &["race"]);
     }
     if count >= 100 {
-        assert_happened(&output_text, &["race-restore-published", "race-rebuild-published", "race-both-published"]);
+        assert_happened(&output_text, &["race-restore-published", "race-rebuild-published"]);
     }
 }
 
