@@ -15,7 +15,7 @@ mod urgent_rate_limit;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -78,7 +78,6 @@ struct Inner {
     kept_free_next: AtomicU64,
     health: AtomicU8,
     transfers: watch::Sender<u64>,
-    peers_healthy: AtomicBool,
     syncs: Mutex<Syncs>,
 }
 
@@ -112,7 +111,6 @@ impl Disk {
             kept_free_next: AtomicU64::new(0),
             health: AtomicU8::new(DiskHealth::Ok as u8),
             transfers: watch::Sender::new(0),
-            peers_healthy: AtomicBool::new(false),
             syncs: Mutex::new(Syncs {
                 watch: LatencyMonitor::new(config.slow_disk),
                 next: 0,
@@ -189,8 +187,9 @@ impl Disk {
     }
 
     /// Sets whether a healthy majority remains without this node. A node whose disk hangs exits only in that case.
+    /// Call it periodically, because the finding expires.
     pub fn set_peers_healthy(&self, healthy: bool) {
-        self.0.peers_healthy.store(healthy, Ordering::Relaxed);
+        self.0.syncs.lock().watch.set_peers_healthy(Instant::now(), healthy);
     }
 
     /// Call it right before a sync, on any thread, and [`SyncTimer::done`] right after the sync.
@@ -282,11 +281,10 @@ impl Disk {
     }
 
     fn evaluate(&self, now: Instant) -> (DiskAction, Duration) {
-        let peers_healthy = self.0.peers_healthy.load(Ordering::Relaxed);
         let mut syncs = self.0.syncs.lock();
         let oldest = syncs.under_way.values().next();
         let waiting = oldest.map(|began| now.saturating_duration_since(*began)).unwrap_or_default();
-        (syncs.watch.evaluate(now, waiting, peers_healthy), waiting)
+        (syncs.watch.evaluate(now, waiting), waiting)
     }
 
     /// Records a sample, which began when the node had taken `taken` bytes.

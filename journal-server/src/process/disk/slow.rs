@@ -67,6 +67,11 @@ pub const SLOW_SYNC_WINDOW: Duration = Duration::from_secs(10);
 /// spend its time on elections.
 pub const TRANSFER_PAUSE: Duration = Duration::from_secs(60);
 
+/// How long the finding that the peers are healthy permits an exit. The maintenance loop renews it twice in this time.
+/// That loop stands still while it transfers leaderships, which can take seconds on a disk that hangs. By then the
+/// peers' disks may hang, too.
+const PEERS_HEALTHY_FOR: Duration = Duration::from_secs(1);
+
 /// Watches one disk.
 #[derive(Debug)]
 pub struct LatencyMonitor {
@@ -76,11 +81,18 @@ pub struct LatencyMonitor {
     /// The end of the last sync that took at least `limits.slow`.
     last_slow: Option<Instant>,
     last_transfer: Option<Instant>,
+    /// When a healthy majority without this node was last found. `None` if the last look found none.
+    peers_healthy_at: Option<Instant>,
 }
 
 impl LatencyMonitor {
     pub fn new(limits: SlowDisk) -> LatencyMonitor {
-        LatencyMonitor { limits, last_degraded: None, last_slow: None, last_transfer: None }
+        LatencyMonitor { limits, last_degraded: None, last_slow: None, last_transfer: None, peers_healthy_at: None }
+    }
+
+    /// Records whether a healthy majority remains without this node at `now`.
+    pub fn set_peers_healthy(&mut self, now: Instant, healthy: bool) {
+        self.peers_healthy_at = healthy.then_some(now);
     }
 
     /// Records a sync that ended at `now` and lasted `took`.
@@ -94,8 +106,7 @@ impl LatencyMonitor {
     }
 
     /// Rates the disk at `now` and decides what to do. `waiting` is the age of the oldest unfinished sync.
-    /// `peers_healthy` says whether a healthy majority remains without this node.
-    pub fn evaluate(&mut self, now: Instant, waiting: Duration, peers_healthy: bool) -> DiskAction {
+    pub fn evaluate(&mut self, now: Instant, waiting: Duration) -> DiskAction {
         let recent = |at: Option<Instant>| at.is_some_and(|at| now.saturating_duration_since(at) < SLOW_SYNC_WINDOW);
         let health = if waiting >= self.limits.failed {
             DiskHealth::Failed
@@ -111,6 +122,8 @@ impl LatencyMonitor {
         if transfer {
             self.last_transfer = Some(now);
         }
+        let peers_healthy =
+            self.peers_healthy_at.is_some_and(|at| now.saturating_duration_since(at) < PEERS_HEALTHY_FOR);
         DiskAction { health, transfer, exit: health == DiskHealth::Failed && peers_healthy }
     }
 }
@@ -142,7 +155,7 @@ mod tests {
             (10_000, DiskHealth::Failed),
         ];
         for (waiting, expected) in table {
-            assert_eq!(LatencyMonitor::new(LIMITS).evaluate(start, ms(waiting), true).health, expected, "{waiting} ms");
+            assert_eq!(LatencyMonitor::new(LIMITS).evaluate(start, ms(waiting)).health, expected, "{waiting} ms");
         }
     }
 
@@ -153,9 +166,9 @@ mod tests {
         watch.synced(start, ms(1500));
         watch.synced(start + ms(2000), ms(150));
         watch.synced(start + ms(3000), ms(1));
-        assert_eq!(watch.evaluate(start + ms(9_999), ms(0), true).health, DiskHealth::Slow);
-        assert_eq!(watch.evaluate(start + ms(10_000), ms(0), true).health, DiskHealth::Degraded);
-        assert_eq!(watch.evaluate(start + ms(12_000), ms(0), true).health, DiskHealth::Ok);
+        assert_eq!(watch.evaluate(start + ms(9_999), ms(0)).health, DiskHealth::Slow);
+        assert_eq!(watch.evaluate(start + ms(10_000), ms(0)).health, DiskHealth::Degraded);
+        assert_eq!(watch.evaluate(start + ms(12_000), ms(0)).health, DiskHealth::Ok);
     }
 
     #[test]
@@ -164,7 +177,7 @@ mod tests {
         let mut watch = LatencyMonitor::new(LIMITS);
         let asked: Vec<u64> = (0..200)
             .map(|second| second * 1000)
-            .filter(|at| watch.evaluate(start + ms(*at), ms(2000), true).transfer)
+            .filter(|at| watch.evaluate(start + ms(*at), ms(2000)).transfer)
             .collect();
         assert_eq!(asked, [0, 60_000, 120_000, 180_000]);
     }
@@ -176,7 +189,8 @@ mod tests {
         for second in 0..120 {
             let now = start + ms(second * 1000);
             watch.synced(now, ms(900));
-            let verdict = watch.evaluate(now, ms(900), true);
+            watch.set_peers_healthy(now, true);
+            let verdict = watch.evaluate(now, ms(900));
             assert_eq!((verdict.health, verdict.transfer, verdict.exit), (DiskHealth::Degraded, false, false));
         }
     }
@@ -185,9 +199,20 @@ mod tests {
     fn a_node_exits_only_while_its_peers_are_healthy() {
         let start = Instant::now();
         let mut watch = LatencyMonitor::new(LIMITS);
-        let alone = watch.evaluate(start, ms(60_000), false);
+        watch.set_peers_healthy(start, false);
+        let alone = watch.evaluate(start, ms(60_000));
         assert_eq!((alone.health, alone.exit), (DiskHealth::Failed, false));
-        assert!(watch.evaluate(start, ms(60_000), true).exit);
-        assert!(!watch.evaluate(start, ms(9_999), true).exit);
+        watch.set_peers_healthy(start, true);
+        assert!(watch.evaluate(start, ms(60_000)).exit);
+        assert!(!watch.evaluate(start, ms(9_999)).exit);
+    }
+
+    #[test]
+    fn an_old_finding_of_healthy_peers_permits_no_exit() {
+        let start = Instant::now();
+        let mut watch = LatencyMonitor::new(LIMITS);
+        watch.set_peers_healthy(start, true);
+        let later = watch.evaluate(start + LIMITS.failed, LIMITS.failed);
+        assert_eq!((later.health, later.exit), (DiskHealth::Failed, false));
     }
 }
