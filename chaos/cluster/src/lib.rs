@@ -8,7 +8,8 @@
 //! it is dropped. Any number of them can run on one machine at the same time, also in different processes.
 //!
 //! [`proxy`] injects network faults, and [`SlowDiskLibrary`] disk faults. [`kubernetes`] starts a control plane beside
-//! a deployment, and [`procfs`] measures processes.
+//! a deployment, and [`procfs`] measures processes. [`installed`] has machines, on which a test installs the product
+//! from the package's files, with the commands of the documentation.
 //!
 //! This crate owns the processes and their faults, and may not know the servers' code: it runs their programs.
 //!
@@ -19,6 +20,7 @@ mod client;
 mod cluster;
 mod deployment;
 mod http;
+pub mod installed;
 pub mod kubernetes;
 mod layout;
 pub mod members;

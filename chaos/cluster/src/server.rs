@@ -43,8 +43,9 @@ pub type Adapter = Server;
 struct Inner {
     name: String,
     home: PathBuf,
-    /// The port for clients. As in kubeadm's layout, the next two are for peers, and for health and metrics.
-    port: u16,
+    log: PathBuf,
+    /// The address for clients. As in kubeadm's layout, the next two ports are for peers, and for health and metrics.
+    endpoint: SocketAddr,
     settings: Mutex<Settings>,
     process: ProcessSlot,
 }
@@ -54,18 +55,30 @@ pub(crate) struct Settings {
     pub program: PathBuf,
     /// The stock etcd that a member can run instead of our program.
     pub stock: Option<PathBuf>,
-    /// The directory of the certificates, if the server uses TLS.
-    tls: Option<PathBuf>,
+    /// A client's certificate, if the server uses TLS.
+    tls: Option<CertificateFiles>,
     flags: BTreeMap<String, String>,
     variables: BTreeMap<String, String>,
 }
 
 impl Server {
+    fn new(name: &str, home: PathBuf, log: PathBuf, endpoint: SocketAddr) -> Server {
+        let (settings, process) = Default::default();
+        Server(Arc::new(Inner { name: name.into(), home, log, endpoint, settings, process }))
+    }
+
+    /// A server that a service of an installed machine runs.
+    pub(crate) fn installed(name: &str, endpoint: SocketAddr, log: PathBuf, client: CertificateFiles) -> Server {
+        let server = Server::new(name, PathBuf::new(), log, endpoint);
+        server.settings().tls = Some(client);
+        server
+    }
+
     /// Creates the directory `name` in `parent`, and sets the flags that all servers have in common.
     pub(crate) fn prepare(name: &str, parent: &Path, port: u16) -> anyhow::Result<Server> {
-        let (name, home) = (name.to_owned(), parent.join(name));
+        let home = parent.join(name);
         std::fs::create_dir_all(&home).with_context(|| format!("cannot create {}", home.display()))?;
-        let server = Server(Arc::new(Inner { name, home, port, settings: Mutex::default(), process: <_>::default() }));
+        let server = Server::new(name, home.clone(), home.join("log"), local(port));
         server.set_flag("name", server.name());
         server.set_flag("data-dir", &server.home().join("data").to_string_lossy());
         server.set_flag("listen-metrics-urls", &format!("http://{}", server.metrics_endpoint()));
@@ -88,7 +101,7 @@ impl Server {
 
     /// Sets up TLS as kubeadm does, with the certificate of the server's name in `dir`.
     pub(crate) fn use_tls(&self, dir: &Path) {
-        self.settings().tls = Some(dir.to_owned());
+        self.settings().tls = Some(certificate_files(dir, CLIENT));
         self.set_urls();
         let CertificateFiles { ca, cert, key } = certificate_files(dir, self.name());
         for side in ["", "peer-"] {
@@ -124,16 +137,16 @@ impl Server {
     }
 
     pub fn endpoint(&self) -> SocketAddr {
-        local(self.0.port)
+        self.0.endpoint
     }
 
     pub fn peer_endpoint(&self) -> SocketAddr {
-        local(self.0.port + 1)
+        SocketAddr::new(self.0.endpoint.ip(), self.0.endpoint.port() + 1)
     }
 
     /// The address of the health and metrics pages, which never uses TLS.
     pub fn metrics_endpoint(&self) -> SocketAddr {
-        local(self.0.port + 2)
+        SocketAddr::new(self.0.endpoint.ip(), self.0.endpoint.port() + 2)
     }
 
     pub fn client_url(&self) -> String {
@@ -150,7 +163,7 @@ impl Server {
 
     /// A client's certificate, if the server uses TLS.
     pub fn client_certificate(&self) -> Option<CertificateFiles> {
-        self.settings().tls.as_ref().map(|dir| certificate_files(dir, CLIENT))
+        self.settings().tls.clone()
     }
 
     /// A channel for etcd's gRPC clients. It connects at the first call, and reconnects when necessary.
@@ -366,7 +379,7 @@ impl Server {
     }
 
     pub fn log(&self) -> PathBuf {
-        self.home().join("log")
+        self.0.log.clone()
     }
 
     pub fn log_text(&self) -> String {
@@ -415,7 +428,7 @@ fn signal(pid: u32, signal: rustix::process::Signal) {
 }
 
 /// Waits until these processes have closed their files and ports. Returns `false` if one still runs after `TIMEOUT`.
-fn wait_gone(pids: &[u32]) -> bool {
+pub(crate) fn wait_gone(pids: &[u32]) -> bool {
     // The first thread of a process becomes a zombie before the others have ended.
     let runs = |pid: &u32| {
         let status = std::fs::read_to_string(format!("/proc/{pid}/status"));
