@@ -83,7 +83,7 @@ fn a_repetition_changes_only_the_certificates() {
     // An interrupted command has left half an authority.
     fs::create_dir_all(pki.join(".part")).unwrap();
     fs::write(pki.join(".part/ca.crt"), "-----BEGIN").unwrap();
-    journal(dir, "certificates pki --node a=10.0.0.1,a.example.org,::1").unwrap();
+    journal(dir, "certificates pki --node a=10.0.0.1,a.example.org,::1 --adapter cp1=127.0.0.1").unwrap();
     fs::write(pki.join("rules.toml"), "# edited").unwrap();
     let before = files(&pki);
 
@@ -106,7 +106,7 @@ fn a_missing_or_wrong_authority_changes_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     journal(dir, "certificates pki --node a=10.0.0.1").unwrap();
-    journal(dir, "certificates other --node z=10.0.0.9").unwrap();
+    journal(dir, "certificates other --node z=10.0.0.9 --adapter y=10.0.0.8").unwrap();
     let refused_after_move = |from: &str, to: &str, arguments: &str, why: &str| {
         fs::rename(dir.join(from), dir.join(to)).unwrap();
         let before = files(dir);
@@ -117,6 +117,8 @@ fn a_missing_or_wrong_authority_changes_nothing() {
     refused_after_move("pki", "elsewhere", "pki", "has no authority");
     refused_after_move("pki/authority", "safe", "pki --node b=10.0.0.2", "put it back");
     refused_after_move("pki/authority/ca.key", "safe", "pki --node b=10.0.0.2", "cannot read pki/authority/ca.key");
+    refused_after_move("pki/etcd", "safe", "pki", "has no folder etcd/authority: put it back");
+    refused_after_move("other/etcd/adapter-y", "pki/etcd/adapter-y", "pki", "belongs to another authority");
     refused_after_move("other/node-z", "pki/node-z", "pki", "belongs to another authority");
     fs::copy(dir.join("other/authority/ca.key"), dir.join("pki/authority/ca.key")).unwrap();
     assert_refused(journal(dir, "certificates pki"), "the key belongs to another certificate");

@@ -1,4 +1,8 @@
-//! `journal certificates`: keeps a certificate authority (CA) in a directory, and issues and renews its certificates.
+//! `journal certificates`: keeps two certificate authorities (CAs) in a directory, and issues and renews certificates.
+//!
+//! One authority is the journal's, and the other is for the adapters' client port. That port admits every certificate of
+//! its authority to all keys, unless users are enabled. So its authority signs only three certificates that may act as a
+//! client, and the adapters' own certificates there can only serve.
 //!
 //! The command may be interrupted and repeated. Each change is one rename of something that is complete and synced, and
 //! no key is ever replaced. So a renewal changes only `tls.crt`, and a certificate always matches the key beside it.
@@ -27,6 +31,13 @@ use crate::exit::Usage;
 use crate::format::{Table, time};
 
 const AUTHORITY: &str = "authority";
+/// The folder for the adapters' client port. It has its own authority, and a folder for each certificate.
+const ETCD: &str = "etcd";
+/// The folder and the common name of each client of that port. With users enabled, the name is the client's user.
+const ETCD_CLIENTS: [(&str, &str); 3] =
+    [("apiserver", "kube-apiserver-etcd-client"), ("admin", "etcd-admin"), ("archiver", "etcd-archiver")];
+/// The hosts by which an API server calls the adapter beside it.
+const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 /// The folder in which files are written before they are renamed into place.
 const STAGING: &str = ".part";
 const AUTHORITY_LIFETIME: Duration = Duration::from_secs(3650 * 86_400);
@@ -42,21 +53,24 @@ The first call makes DIR/authority, DIR/rules.toml, and the folders DIR/admin an
 gets a folder, too. Copy a folder's ca.crt, tls.crt and tls.key to its machine, and keep DIR off the machines. Nodes
 also need rules.toml, and the setting tls-peer-names = [\"journal:node:*\"].
 
-Every call renews all certificates in DIR. It keeps the authority, the keys and rules.toml. To get a new key, delete its
-folder first. The old certificate works until it expires, so if its key has leaked, make a new DIR for all machines.
+DIR/etcd has a second authority, for the adapters' client port. It has a folder with which each adapter serves there,
+and the folders apiserver, admin and archiver for the clients.
+
+Every call renews all certificates in DIR. It keeps the authorities, the keys and rules.toml. To get a new key, delete
+its folder first. The old certificate works until it expires, so if its key has leaked, make a new DIR for all machines.
 
 Examples:
   journal certificates pki --node a=10.0.0.1 --node b=10.0.0.2 --node c=10.0.0.3 --adapter cp1=10.0.0.11
   journal certificates pki --node d=10.0.0.4,d.example.org     # one more node, or new hosts for a node
   journal certificates pki                                     # only renew")]
 pub struct Args {
-    /// The directory of the authority; at the first call it must be empty or missing
+    /// The directory of the authorities; at the first call it must be empty or missing
     #[arg(value_name = "DIR")]
     dir: PathBuf,
     /// A node, and each host name or IP address by which others call it
     #[arg(long = "node", value_name = "NAME=HOST,...", value_parser = holder)]
     nodes: Vec<Holder>,
-    /// An adapter, and the host of its peer URL
+    /// An adapter, and the hosts of its peer URL and its client URL
     #[arg(long = "adapter", value_name = "NAME=HOST,...", value_parser = holder)]
     adapters: Vec<Holder>,
     /// Lifetime of the certificates; they end with the authority at the latest, which lasts ten years
@@ -112,75 +126,134 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     if is_new {
         // Certificates of a second authority would lock their holders out of the running cluster.
         ensure!(names.is_empty(), "{} is not empty, but has no folder {AUTHORITY}: put it back", dir.display());
-        Authority::create(&store, now)?;
+        Authority::create(&store, Kind::Journal, now)?;
     }
-    let authority = Authority::read(&dir.join(AUTHORITY), now)?;
+    let etcd_dir = dir.join(ETCD);
+    if !etcd_dir.join(AUTHORITY).exists() {
+        // Both authorities are made before the first certificate, so only an interrupted first call gets past this.
+        let is_unused = names.iter().all(|name| name == AUTHORITY || name == ETCD);
+        ensure!(is_unused, "{} has no folder {ETCD}/{AUTHORITY}: put it back", dir.display());
+        Authority::create(&Store::open(&etcd_dir)?, Kind::Etcd, now)?;
+    }
 
     // Read all folders before the first one is changed.
-    let mut keys = BTreeMap::new();
-    for name in names {
-        if holders.contains_key(&name) || name.starts_with("node-") || name.starts_with("adapter-") {
-            let (holder, key) = authority.issued(&dir.join(&name))?;
-            holders.entry(name.clone()).or_insert(holder);
-            keys.insert(name, key);
-        }
-    }
+    let journal = Folders::read(store, Kind::Journal, holders, now)?;
+    let etcd = Folders::read(Store::open(&etcd_dir)?, Kind::Etcd, etcd_holders(&journal.holders), now)?;
 
-    let end = now.saturating_add(args.valid_for).min(authority.end);
+    let last = journal.authority.end.min(etcd.authority.end);
+    let end = now.saturating_add(args.valid_for).min(last);
     let mut table = Table::new(&["FOLDER", "NAME", "HOSTS", "DONE"]);
-    for (folder, holder) in &holders {
-        let done = if let Some(key) = keys.get(folder) {
-            store.put_file(&format!("{folder}/tls.crt"), &authority.sign(holder, key, now, end)?)?;
-            "renewed"
-        } else {
-            let key = KeyPair::generate()?;
-            let (certificate, key) = (authority.sign(holder, &key, now, end)?, key.serialize_pem());
-            store.put_folder(folder, &[("ca.crt", &authority.pem), ("tls.crt", &certificate), ("tls.key", &key)])?;
-            "created"
-        };
-        let hosts = if holder.hosts.is_empty() { "-".to_owned() } else { holder.hosts.join(",") };
-        table.row(vec![dir.join(folder).display().to_string(), holder.name.clone(), hosts, done.to_owned()]);
-    }
+    journal.issue(now, end, &mut table)?;
+    etcd.issue(now, end, &mut table)?;
     if !dir.join("rules.toml").exists() {
-        store.put_file("rules.toml", RULES)?;
+        journal.store.put_file("rules.toml", RULES)?;
     }
     let until = time(end.as_secs() * 1000);
-    let why = if end == authority.end { ", when the authority expires" } else { "" };
+    let why = if end == last { ", when the authority expires" } else { "" };
     Ok(writeln!(std::io::stdout(), "{}\n\nvalid until {until}{why}", table.lines().join("\n"))?)
+}
+
+/// The holders for the client port: its clients, and each adapter among the journal's holders.
+fn etcd_holders(journal: &BTreeMap<String, Holder>) -> BTreeMap<String, Holder> {
+    let clients = ETCD_CLIENTS.map(|(folder, name)| (folder.into(), Holder { name: name.into(), hosts: Vec::new() }));
+    let adapters = journal.iter().filter_map(|(folder, holder)| {
+        let name = format!("etcd:adapter:{}", folder.strip_prefix("adapter-")?);
+        let loopback = LOOPBACK.map(String::from).into_iter().filter(|host| !holder.hosts.contains(host));
+        Some((folder.clone(), Holder { name, hosts: holder.hosts.iter().cloned().chain(loopback).collect() }))
+    });
+    adapters.chain(clients).collect()
+}
+
+/// One authority, and the folders of its certificates.
+struct Folders {
+    store: Store,
+    authority: Authority,
+    /// By the name of the folder.
+    holders: BTreeMap<String, Holder>,
+    /// The keys of the folders that exist.
+    keys: BTreeMap<String, KeyPair>,
+}
+
+impl Folders {
+    /// Adds the nodes and adapters that have a folder already to `holders`.
+    fn read(store: Store, kind: Kind, mut holders: BTreeMap<String, Holder>, now: Duration) -> anyhow::Result<Folders> {
+        let authority = Authority::read(&store.dir.join(AUTHORITY), kind, now)?;
+        let mut keys = BTreeMap::new();
+        for name in store.names()? {
+            if holders.contains_key(&name) || name.starts_with("node-") || name.starts_with("adapter-") {
+                let (holder, key) = authority.issued(&store.dir.join(&name))?;
+                holders.entry(name.clone()).or_insert(holder);
+                keys.insert(name, key);
+            }
+        }
+        Ok(Folders { store, authority, holders, keys })
+    }
+
+    /// Creates or renews each certificate, and adds a row about it to the table.
+    fn issue(&self, now: Duration, end: Duration, table: &mut Table) -> anyhow::Result<()> {
+        let Folders { store, authority, holders, keys } = self;
+        for (folder, holder) in holders {
+            let done = if let Some(key) = keys.get(folder) {
+                store.put_file(&format!("{folder}/tls.crt"), &authority.sign(holder, key, now, end)?)?;
+                "renewed"
+            } else {
+                let key = KeyPair::generate()?;
+                let (certificate, key) = (authority.sign(holder, &key, now, end)?, key.serialize_pem());
+                let files = [("ca.crt", &authority.pem), ("tls.crt", &certificate), ("tls.key", &key)];
+                store.put_folder(folder, &files)?;
+                "created"
+            };
+            let hosts = if holder.hosts.is_empty() { "-".to_owned() } else { holder.hosts.join(",") };
+            table.row(vec![store.dir.join(folder).display().to_string(), holder.name.clone(), hosts, done.to_owned()]);
+        }
+        Ok(())
+    }
+}
+
+/// What an authority is for.
+#[derive(Clone, Copy, PartialEq)]
+enum Kind {
+    /// The nodes' port, and the adapters' peer port.
+    Journal,
+    /// The adapters' client port.
+    Etcd,
 }
 
 /// All times are durations since 1970.
 struct Authority {
+    kind: Kind,
     issuer: Issuer<'static, KeyPair>,
     pem: String,
     end: Duration,
 }
 
 impl Authority {
-    fn create(store: &Store, now: Duration) -> anyhow::Result<()> {
+    fn create(store: &Store, kind: Kind, now: Duration) -> anyhow::Result<()> {
         let key = KeyPair::generate()?;
-        let certificate = Authority::params(&key, now).self_signed(&key)?;
+        let certificate = Authority::params(kind, &key, now).self_signed(&key)?;
         store.put_folder(AUTHORITY, &[("ca.crt", &certificate.pem()), ("ca.key", &key.serialize_pem())])
     }
 
     /// A part of the public key is in the name, so that two authorities in one `ca-file` have different names.
-    fn name(key: &KeyPair) -> String {
+    fn name(kind: Kind, key: &KeyPair) -> String {
         let end = key.public_key_raw().last_chunk::<4>().copied().unwrap_or_default();
-        format!("journal authority {:08x}", u32::from_be_bytes(end))
+        let of = if kind == Kind::Journal { "journal" } else { ETCD };
+        format!("{of} authority {:08x}", u32::from_be_bytes(end))
     }
 
-    fn params(key: &KeyPair, now: Duration) -> CertificateParams {
-        let mut params = named(CertificateParams::default(), &Authority::name(key), now, now + AUTHORITY_LIFETIME);
+    fn params(kind: Kind, key: &KeyPair, now: Duration) -> CertificateParams {
+        let mut params =
+            named(CertificateParams::default(), &Authority::name(kind, key), now, now + AUTHORITY_LIFETIME);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params
     }
 
-    fn read(folder: &Path, now: Duration) -> anyhow::Result<Authority> {
+    fn read(folder: &Path, kind: Kind, now: Duration) -> anyhow::Result<Authority> {
         let Pair { holder, key, pem, end } = Pair::read(folder, "ca")?;
-        ensure!(holder.name == Authority::name(&key), "{} was not made by this command", folder.display());
+        ensure!(holder.name == Authority::name(kind, &key), "{} was not made there by this command", folder.display());
         ensure!(end > now, "{} has expired: make a new authority in another directory", folder.display());
-        Ok(Authority { issuer: Issuer::new(Authority::params(&key, now), key), pem, end })
+        Ok(Authority { kind, issuer: Issuer::new(Authority::params(kind, &key, now), key), pem, end })
     }
 
     /// The names and the key in a folder that this authority has issued.
@@ -195,7 +268,9 @@ impl Authority {
         let mut params = named(CertificateParams::new(holder.hosts.clone())?, &holder.name, now, end);
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        if holder.hosts.is_empty() || self.kind == Kind::Journal {
+            params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
+        }
         if !holder.hosts.is_empty() {
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }
