@@ -43,11 +43,12 @@ spec:
     - --peer-cert-file=/etc/etcd-adapter/tls.crt
     - --peer-key-file=/etc/etcd-adapter/tls.key
     - --peer-trusted-ca-file=/etc/etcd-adapter/ca.crt
-    - --cert-file=/etc/etcd-adapter/kubeadm/server.crt
-    - --key-file=/etc/etcd-adapter/kubeadm/server.key
+    - --cert-file=/etc/etcd-adapter/etcd/tls.crt
+    - --key-file=/etc/etcd-adapter/etcd/tls.key
     - --client-cert-auth=true
-    - --trusted-ca-file=/etc/etcd-adapter/kubeadm/ca.crt
-    - --listen-metrics-urls=http://127.0.0.1:2381
+    - --trusted-ca-file=/etc/etcd-adapter/etcd/ca.crt
+    # For the probes and for Prometheus. This port asks for no certificate.
+    - --listen-metrics-urls=http://0.0.0.0:2381
     - --watch-progress-notify-interval=5s
     # Both probes are answered from the start. There is no startupProbe, because a replay of the journal may take longer
     # than any limit, and /livez succeeds during it.

@@ -33,8 +33,8 @@ spec:
     - --config=/etc/journal/journal.toml
     - --name=a
     - --initial-cluster=a=10.0.0.1:7400,b=10.0.0.2:7400,c=10.0.0.3:7400
-    # For the probes.
-    - --metrics-listen=127.0.0.1:7401
+    # For the probes and for Prometheus. This port asks for no certificate.
+    - --metrics-listen=0.0.0.0:7401
     # /livez also succeeds while a node waits for its cluster, repairs a log, or has no leader.
     livenessProbe:
       httpGet: {host: 127.0.0.1, port: 7401, path: /livez}

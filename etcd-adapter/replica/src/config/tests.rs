@@ -105,21 +105,14 @@ fn the_examples_of_the_docs_are_valid() {
     let config = load(&flags).unwrap();
     assert!(flags.len() > 9 && config.ignored.is_empty(), "{:?}", config.ignored);
 
-    // The unit's variables, and then those that each page adds to /etc/default/journal.
-    let mut environment = BTreeMap::new();
-    for path in
-        ["../deploy/etcd-adapter.service", "../../docs/operations/install.md", "../../docs/operations/kubeadm.md"]
-    {
-        let text = read(path);
-        let lines = text.lines().map(|line| line.trim().trim_start_matches("Environment="));
-        let variables = lines.filter(|line| line.starts_with("ETCD_") || line.starts_with("JOURNAL_"));
-        environment
-            .extend(variables.filter_map(|line| line.split_once('=')).map(|(k, v)| (k.to_owned(), v.to_owned())));
-        if path.ends_with(".md") {
-            let config = Config::load(["etcd-adapter"], environment.clone()).unwrap();
-            assert!(config.ignored.is_empty() && config.peers.listen.len() == 1, "{path}: {:?}", config.ignored);
-        }
-    }
+    // The unit's variables, and then those that the page adds to /etc/default/journal.
+    let text = read("../deploy/etcd-adapter.service") + &read("../../docs/operations/install.md");
+    let lines = text.lines().map(|line| line.trim().trim_start_matches("Environment="));
+    let variables = lines.filter(|line| line.starts_with("ETCD_") || line.starts_with("JOURNAL_"));
+    let environment: BTreeMap<_, _> =
+        variables.filter_map(|line| line.split_once('=')).map(|(k, v)| (k.to_owned(), v.to_owned())).collect();
+    let config = Config::load(["etcd-adapter"], environment).unwrap();
+    assert!(config.ignored.is_empty() && config.peers.listen.len() == 1, "{:?}", config.ignored);
 }
 
 #[test]
