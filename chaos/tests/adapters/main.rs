@@ -16,7 +16,6 @@ mod load;
 mod memory;
 mod nearest;
 mod patroni;
-mod procedures;
 mod rebuild;
 mod roll_out;
 mod same_output;

@@ -12,7 +12,7 @@ use etcd_recovery::transfer::Destination;
 use journal_client::{FillingKind, ReadJournal};
 use local_cluster::{Deployment, Options, Process, Running, run, sibling_program};
 
-use crate::support::{lose_all_nodes, put, serves, wait_archiver_metric, wait_until};
+use crate::support::{lose_disks, put, serves, wait_archiver_metric, wait_until};
 
 /// A dropped future sends no further request, like a killed process. Each round lets the restore go further.
 #[tokio::test]
@@ -215,6 +215,12 @@ async fn start(nodes: usize, adapters: usize) -> Deployment {
 
 fn run_restore(deployment: &Deployment, from: &str, flags: &[&str]) -> Result<String, String> {
     run(deployment.tool("etcd-adapter", &["restore", "--from", from, "--work-dir", &deployment.path("")]).args(flags))
+}
+
+/// Starts new, empty nodes at the old addresses, and waits until they are ready.
+async fn lose_all_nodes(deployment: &Deployment) {
+    lose_disks(deployment.cluster().nodes());
+    deployment.cluster().wait_ready().await.unwrap();
 }
 
 fn start_archiver(deployment: &Deployment) -> Running {

@@ -79,12 +79,6 @@ pub fn lose_disks(nodes: &[Node]) {
     restart_nodes(nodes, |node| node.wipe().unwrap());
 }
 
-/// Starts new, empty nodes at the old addresses, and waits until they are ready.
-pub async fn lose_all_nodes(deployment: &Deployment) {
-    lose_disks(deployment.cluster().nodes());
-    deployment.cluster().wait_ready().await.unwrap();
-}
-
 /// etcd's command-line client, with the endpoints of adapters.
 #[derive(Clone)]
 pub struct Etcdctl {

@@ -1,0 +1,234 @@
+//! The journey of the separate shape. Three machines each run a node and an adapter. A fourth has the archiver, and is
+//! the operator's own.
+//!
+//! The test replaces only the examples in the pages' commands (names, addresses, the bucket), and shortens waits. A
+//! [`Recorder`] with the API servers' certificate stands for the API servers. To add a step, give [`Journey`] a method
+//! that leaves a working cluster behind, and call it below.
+
+mod backup;
+mod install;
+mod lost_majority;
+mod upgrade;
+
+use local_cluster::installed::{DocPage, Machine, Shell, Site};
+use local_cluster::{CertificateFiles, Recorder, Server, Workload, Written, peer};
+
+/// Limit on the commands of a procedure for a bad day, including the one that sets up the shell.
+const COMMANDS_MAX: usize = 5;
+/// The prefix of the keys that the test writes by hand. Each is one letter.
+const MARKS: &str = "/registry/deployments/";
+
+#[tokio::test]
+async fn the_separate_shape_works_as_its_pages_say() {
+    let Some(mut journey) = Journey::begin().await else { return };
+    journey.procedures_are_short();
+
+    journey.install().await;
+    journey.start_api_servers().await;
+    journey.only_its_clients_reach_the_keys().await;
+    journey.enable_users().await;
+    let routine = async {
+        journey.back_up().await;
+        journey.scrape_the_metrics().await;
+        journey.upgrade().await;
+    };
+    // This step only waits for a timeout, so it runs beside the others.
+    tokio::join!(journey.a_restore_without_nodes_says_what_to_do(), routine);
+    journey.reload_an_adapter().await;
+    journey.try_a_canary().await;
+    journey.renew_the_certificates().await;
+    journey.restore_a_moment().await;
+    journey.restore_the_snapshot_and_undo_that().await;
+
+    journey.record(Workload { is_rebuilt: true, ..Workload::default() }).await;
+    journey.lose_a_majority_that_comes_back().await;
+    journey.rebuild_by_hand().await;
+    journey.let_the_archiver_rebuild().await;
+    journey.stop_api_servers().await;
+    journey.restore_from_running_adapters().await;
+    journey.restore_from_a_store().await;
+    journey.salvage_a_node().await;
+    journey.the_archiver_has_followed().await;
+
+    journey.leave_for_etcd_and_return().await;
+    journey.no_procedure_was_left_out();
+}
+
+struct Journey {
+    /// The recorder, while the API servers run.
+    api_servers: Option<Recorder>,
+    /// What the API servers wrote in their earlier runs. The cluster must have all of it.
+    written: Vec<Written>,
+    /// The servers of etcd's API on `cp1` to `cp3`.
+    servers: Vec<Server>,
+    /// For each of these machines, a shell that adapts the pages' examples to it.
+    hosts: Vec<Shell>,
+    /// The archiver's machine.
+    own: Machine,
+    /// A shell on that machine, which is set up as backup.md says.
+    operator: Shell,
+    install: DocPage,
+    backup: DocPage,
+    upgrade: DocPage,
+    lost_majority: DocPage,
+    _site: Site,
+}
+
+impl Journey {
+    /// Boots the machines. Returns `None` if the journey cannot run on this host.
+    async fn begin() -> Option<Journey> {
+        let tools = [("etcd", peer("etcd")?), ("etcdctl", peer("etcdctl")?), ("etcdutl", peer("etcdutl")?)];
+        let site = Site::new()?;
+        let boot = async |name: &str, addresses: &[&str]| {
+            let machine = site.machine(name, addresses).await.unwrap();
+            tools.iter().for_each(|(tool, file)| machine.copy_in(file, &format!("/usr/local/bin/{tool}")).unwrap());
+            machine
+        };
+        let own = boot("own", &["10.0.0.21"]).await;
+        let (mut servers, mut hosts) = (Vec::new(), Vec::new());
+        for (number, node) in [(1, "a"), (2, "b"), (3, "c")] {
+            let (name, address) = (format!("cp{number}"), format!("10.0.0.1{number}"));
+            let machine = boot(&name, &[&address, &format!("10.0.0.{number}")]).await;
+            let [ca, cert, key] = ["ca.crt", "tls.crt", "tls.key"]
+                .map(|file| machine.path(&format!("/etc/kubernetes/pki/etcd-adapter/{file}")));
+            servers.push(machine.server("etcd-adapter", CertificateFiles { ca, cert, key }));
+            let examples = [
+                ("node-", "a", node),
+                ("NAME=", "a", node),
+                ("adapter-", "cp1", &name),
+                ("--name ", "cp1", &name),
+                ("URLS=https://", "10.0.0.11", &address),
+                ("-urls https://", "10.0.0.11", &address),
+            ];
+            hosts.push(examples.iter().fold(machine.shell(), |shell, (before, example, own)| {
+                shell.replacing(&format!("{before}{example}"), &format!("{before}{own}"))
+            }));
+        }
+        let [install, backup, upgrade, lost_majority] = ["install", "backup", "upgrade", "lost-majority"].map(page);
+        let (api_servers, written, operator) = (None, Vec::new(), set_up(&own.shell(), &backup));
+        let _site = site;
+        Some(Journey {
+            api_servers,
+            written,
+            servers,
+            hosts,
+            own,
+            operator,
+            install,
+            backup,
+            upgrade,
+            lost_majority,
+            _site,
+        })
+    }
+
+    /// The `sh` blocks of these pages that the journey has not run. The other journey runs the sections for members.
+    fn unused<'a>(pages: &[&'a DocPage]) -> Vec<(&'a str, &'a str)> {
+        let unused = pages.iter().flat_map(|page| page.unused());
+        unused.filter(|(heading, _)| !heading.to_lowercase().contains("member")).collect()
+    }
+
+    fn procedures_are_short(&self) {
+        let blocks = Journey::unused(&[&self.backup, &self.lost_majority]);
+        for (heading, _) in &blocks {
+            let lines = blocks.iter().filter(|block| block.0 == *heading).flat_map(|block| block.1.lines());
+            assert!(lines.filter(|line| !line.ends_with('\\')).count() < COMMANDS_MAX, "{heading}");
+        }
+    }
+
+    fn no_procedure_was_left_out(&self) {
+        assert_eq!(Journey::unused(&[&self.install, &self.backup, &self.upgrade, &self.lost_majority]), []);
+    }
+
+    /// A shell on `cp1`, `cp2` or `cp3` that is set up like the operator's.
+    fn operator_on(&self, host: usize) -> Shell {
+        set_up(&self.hosts[host], &self.backup)
+    }
+
+    /// Runs a script on `cp1` to `cp3` at the same time.
+    async fn on_all(&self, script: &str) {
+        on_each(&self.hosts, script).await;
+    }
+
+    /// Waits until the node (port 7401) or the adapter (port 2381) of each machine is ready.
+    async fn wait_ready(&self, port: u16) {
+        for host in &self.hosts {
+            host.until(&format!("curl -sS --fail-with-body http://127.0.0.1:{port}/readyz")).await.unwrap();
+        }
+    }
+
+    async fn start_api_servers(&mut self) {
+        self.record(Workload::default()).await;
+    }
+
+    async fn record(&mut self, workload: Workload) {
+        self.api_servers = Some(Recorder::start(&self.servers, workload));
+        self.writes_go_on().await;
+    }
+
+    async fn writes_go_on(&self) {
+        for server in &self.servers {
+            self.api_servers.as_ref().unwrap().wait_for_write(server).await.unwrap();
+        }
+    }
+
+    async fn stop_api_servers(&mut self) {
+        let written = self.api_servers.take().unwrap().check(&self.servers).await.unwrap();
+        println!("{written}; the longest pause was {:.1?}", written.longest_pause());
+        self.written.push(written);
+    }
+
+    /// Writes a mark through the first server, and returns its revision.
+    async fn mark(&self, letter: char) -> i64 {
+        let (mut client, mut revision) = (self.servers[0].client(), None);
+        let put = async || {
+            revision = client.put(&format!("{MARKS}{letter}"), "x").await.ok();
+            revision.is_some()
+        };
+        self.servers[0].wait_until("accepting a put", put).await.unwrap();
+        revision.unwrap()
+    }
+
+    /// Waits until each server has exactly these marks.
+    async fn all_have_marks(&self, letters: &str) {
+        for server in &self.servers {
+            let list = format!("etcdctl --endpoints {} get --prefix {MARKS} --keys-only", server.client_url());
+            let script =
+                format!("found=$({list} | sed 's,{MARKS},,' | tr -d '\\n'); echo $found; [ $found = {letters} ]");
+            self.operator.until(&script).await.unwrap();
+        }
+    }
+
+    /// Each server has exactly these marks, and every write that the API servers had acknowledged.
+    async fn nothing_is_lost(&self, letters: &str) {
+        self.all_have_marks(letters).await;
+        for server in &self.servers {
+            for written in &self.written {
+                written.check(server).await.unwrap();
+            }
+        }
+        if let Some(recorder) = &self.api_servers {
+            self.writes_go_on().await;
+            recorder.check_so_far(&self.servers).await.unwrap();
+        }
+    }
+}
+
+fn page(name: &str) -> DocPage {
+    DocPage::read(&format!("operations/{name}.md"))
+}
+
+fn set_up(shell: &Shell, backup: &DocPage) -> Shell {
+    // etcdctl allows 2 s for its connection and login, which a busy machine exceeds.
+    let shell = shell.after(&backup.block("Set up your shell", "export")).after("export ETCDCTL_DIAL_TIMEOUT=60s");
+    shell.replacing("s3://backup/prod", "/mnt/backup")
+}
+
+async fn on_each(shells: &[Shell], script: &str) {
+    futures::future::try_join_all(shells.iter().map(|shell| shell.run(script))).await.unwrap();
+}
+
+#[track_caller]
+fn assert_has(printed: &str, text: &str) {
+    assert!(printed.contains(text), "no `{text}` in: {printed}");
+}
