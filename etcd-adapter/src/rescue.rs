@@ -12,7 +12,7 @@ use crate::ask::Certificates;
 
 /// How to reach adapters, and log in.
 #[derive(clap::Args)]
-// etcdctl's variables are for the client port. So the commands for the metrics port, which has no TLS, do not read them.
+// etcdctl's variables are for the client port. The commands for the metrics port, which has no TLS, do not read them.
 #[command(
     mut_arg("cacert", |flag| flag.env("ETCDCTL_CACERT")),
     mut_arg("cert", |flag| flag.env("ETCDCTL_CERT")),

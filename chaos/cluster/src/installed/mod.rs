@@ -12,8 +12,8 @@
 //! # }
 //! ```
 //!
-//! A [`Machine`] has its own namespaces for network, mounts, processes and host name. It has the host's programs, and its
-//! own users and files. Its `apt-get` and `systemctl` are stand-ins, which read the package's list of files and the
+//! A [`Machine`] has its own namespaces for network, mounts, processes and host name. It has the host's programs, and
+//! its own users and files. Its `apt-get` and `systemctl` are stand-ins, which read the package's list of files and the
 //! shipped units. They and the script that boots a machine are in `chaos/cluster/shim/machine/`.
 //!
 //! | On each machine | Holds |
@@ -52,8 +52,9 @@ pub const RELEASE: &str = concat!("/opt/journal-", env!("CARGO_PKG_VERSION"), "-
 /// The network 10.0.0.0/16, and the machines on it. Dropping it destroys them. If a test fails, it also prints the ends
 /// of their logs, and keeps their directories.
 ///
-/// The thread that creates a site moves into the site's network, with the address 10.0.0.254, until the site is dropped.
-/// So the test's clients reach the machines, if they run on that thread, as all tasks of a `#[tokio::test]` do.
+/// The thread that creates a site moves into the site's network, with the address 10.0.0.254, until the site is
+/// dropped. So the test's clients reach the machines, if they run on that thread, as all tasks of a `#[tokio::test]`
+/// do.
 #[derive(Debug)]
 pub struct Site {
     machines: RefCell<Vec<Machine>>,

@@ -102,7 +102,8 @@ impl Journey {
         self.operator.run("journal certificates pki").await.unwrap();
         self.on_all(&page("kubeadm").block("Certificates", "renew")).await;
         let presents_the_new_one = r#"cd /etc/kubernetes/pki/etcd-adapter
-            presented=$(curl -fsS --cacert ca.crt --cert tls.crt --key tls.key -w '%{certs}' https://127.0.0.1:2379/version)
+            files='--cacert ca.crt --cert tls.crt --key tls.key'
+            presented=$(curl -fsS $files -w '%{certs}' https://127.0.0.1:2379/version)
             grep -qFe "$(tail -n 3 ~/pki/etcd/adapter-cp1/tls.crt | head -n 1)" <<<"$presented""#;
         self.hosts[0].until(presents_the_new_one).await.unwrap();
     }

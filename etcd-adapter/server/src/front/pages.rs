@@ -129,7 +129,7 @@ impl Pages {
         let client = || Credentials::new(headers, extensions.get().cloned().unwrap_or_default());
         match path {
             "/metrics" => respond(StatusCode::OK, CONTENT_TYPE, self.metrics()),
-            // Without users, any caller could list the names of all keys, although the client port demands a certificate.
+            // Without users, any caller could list the names of all keys here, without a client's certificate.
             "/adapter/usage" if self.alone => {
                 text(StatusCode::FORBIDDEN, "keys are shown only on --listen-client-urls\n".into())
             }

@@ -1,8 +1,8 @@
 //! `journal certificates`: keeps two certificate authorities (CAs) in a directory, and issues and renews certificates.
 //!
-//! One authority is the journal's, and the other is for the adapters' client port. That port admits every certificate of
-//! its authority to all keys, unless users are enabled. So its authority signs only three certificates that may act as a
-//! client, and the adapters' own certificates there can only serve.
+//! One authority is the journal's, and the other is for the adapters' client port. That port admits every certificate
+//! of its authority to all keys, unless users are enabled. So its authority signs only three certificates that may act
+//! as a client, and the adapters' own certificates there can only serve.
 //!
 //! The command may be interrupted and repeated. Each change is one rename of something that is complete and synced, and
 //! no key is ever replaced. So a renewal changes only `tls.crt`, and a certificate always matches the key beside it.
