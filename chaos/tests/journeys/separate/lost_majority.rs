@@ -1,5 +1,7 @@
 //! lost-majority.md.
 
+use local_cluster::installed::RELEASE;
+
 use super::{Journey, assert_has, on_each};
 
 const KILL: &str = "systemctl kill --signal=KILL journal-server; systemctl stop journal-server";
@@ -63,7 +65,8 @@ impl Journey {
 
     pub async fn a_restore_without_nodes_says_what_to_do(&self) {
         let restore = self.lost_majority.block(NOT_POSSIBLE, "--from https://");
-        let refused = self.operator_on(1).after("JOURNAL_ENDPOINTS=10.0.0.21:7400").run(&restore).await;
+        let refused =
+            self.operator.after(&format!("PATH={RELEASE}/bin JOURNAL_ENDPOINTS=10.0.0.21:7400")).run(&restore).await;
         assert_has(&refused.unwrap_err().to_string(), "start new nodes");
     }
 
