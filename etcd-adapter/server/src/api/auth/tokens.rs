@@ -30,6 +30,11 @@ const LENGTH: usize = 16;
 /// The letters to choose from, as in etcd.
 const LETTERS: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
 
+/// Stands between a token's letters and its position. After a bare dot, stock etcd would take the position for a Raft
+/// index, and hold each request until it has applied that much. It refuses this form at once, so after the way back to
+/// etcd, a client logs in again.
+const SEPARATOR: &str = ".p";
+
 pub struct Tokens {
     kind: config::Tokens,
     random: Random,
@@ -71,7 +76,7 @@ impl Tokens {
         answer_of(reply)?;
         // The token ends with the applied position, which covers the login. An adapter that does not find the login can
         // tell from this position whether it must catch up first: see `caller`.
-        Ok(Some(format!("{letters}.{}", shared.replica.view.applied())))
+        Ok(Some(format!("{letters}{SEPARATOR}{}", shared.replica.view.applied())))
     }
 
     /// The user that a token belongs to. `None` if the token is invalid or has expired.
@@ -84,7 +89,7 @@ impl Tokens {
             }
             config::Tokens::Simple { ttl } => *ttl,
         };
-        let Some((letters, position)) = token.split_once('.') else { return Ok(None) };
+        let Some((letters, position)) = token.split_once(SEPARATOR) else { return Ok(None) };
         let digest = digest_of(letters);
         let find = || {
             let newest_until = until(self.clock.now_ms(), ttl);
