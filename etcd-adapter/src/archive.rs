@@ -18,7 +18,6 @@ use etcd_replica::config::Journal as JournalConfig;
 use etcd_server::adapter::Adapter;
 use journal_client::{Cluster, Journal, Settings, TcpConnector};
 use journal_service::values::duration;
-use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
 
 use crate::flags::{JournalFlags, Work};
@@ -166,7 +165,7 @@ async fn archive(run: Run) -> anyhow::Result<()> {
     let Run { to, every, checkpoint_every, keep, verify_every, metrics_listen, work, journal, rebuild } = run;
     let journal = journal.journal()?;
     let (archive, cluster) = (Archive::open(&to)?, connect(&journal)?);
-    let listener = TcpListener::bind(&metrics_listen).await;
+    let listener = journal_client::transport::listen(&metrics_listen).await;
     let listener = listener.with_context(|| format!("cannot listen at {metrics_listen}: choose --metrics-listen"))?;
     let rebuilder = rebuild.rebuilder(&journal, Some(archive.clone()), work.clone(), true)?;
     let copier =

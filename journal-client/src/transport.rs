@@ -3,10 +3,10 @@
 //! [`Connector`] is the interface for opening connections: [`TcpConnector`] is TCP with or without TLS, and a simulator
 //! provides another implementation. [`channel`] puts HTTP/2 on top, with the settings that all connections of this
 //! project share: no Nagle delay, a keep-alive that detects a dead peer within 1.5 seconds, and flow-control windows
-//! that bound the bytes in flight to a slow reader.
+//! that bound the bytes in flight to a slow reader. All servers bind their TCP sockets with [`listen`].
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use hyper_util::rt::TokioIo;
 use rustix::net::sockopt;
 use rustls::ClientConfig;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
+use tokio::net::{TcpListener, TcpSocket, TcpStream, ToSocketAddrs};
 use tokio::time::Instant;
 use tonic::transport::Endpoint;
 
@@ -230,6 +230,24 @@ async fn connect_to_any(address: &str, resolved: &[SocketAddr]) -> io::Result<Tc
             () = tokio::time::sleep(NEXT_ADDRESS_DELAY) => {}
         }
     }
+/// Binds a listener. As in Go, and so in etcd, both `0.0.0.0` and `[::]` mean all addresses of IPv4 and IPv6
+/// (dual-stack). Such a listener shows an IPv4 client as `::ffff:a.b.c.d`, so the caller must use `to_canonical`.
+pub async fn listen(address: impl ToSocketAddrs) -> io::Result<TcpListener> {
+    let resolved: Vec<SocketAddr> = tokio::net::lookup_host(address).await?.collect();
+    match resolved[..] {
+        [any] if any.ip().is_unspecified() => listen_everywhere(any.port(), TcpSocket::new_v6()).await,
+        _ => TcpListener::bind(&resolved[..]).await,
+    }
+}
+
+/// `socket` is a new IPv6 socket, or the error of a host without IPv6.
+async fn listen_everywhere(port: u16, socket: io::Result<TcpSocket>) -> io::Result<TcpListener> {
+    let Ok(socket) = socket else { return TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await };
+    sockopt::set_ipv6_v6only(&socket, false)?;
+    socket.set_reuseaddr(true)?;
+    socket.bind((Ipv6Addr::UNSPECIFIED, port).into())?;
+    // The kernel lowers the backlog to `net.core.somaxconn`.
+    socket.listen(i32::MAX as u32)
 }
 
 #[cfg(test)]
@@ -277,5 +295,11 @@ mod tests {
         let connected = connect_to_any("both:1", &addresses);
         let connected = tokio::time::timeout(ChannelOptions::default().connect_timeout, connected).await;
         assert_eq!(connected.expect("the second address was not tried").unwrap().peer_addr().unwrap(), addresses[1]);
+    }
+
+    #[tokio::test]
+    async fn a_wildcard_works_on_a_host_without_ipv6() {
+        let listener = listen_everywhere(0, Err(rustix::io::Errno::AFNOSUPPORT.into())).await.unwrap();
+        TcpStream::connect((Ipv4Addr::LOCALHOST, listener.local_addr().unwrap().port())).await.unwrap();
     }
 }

@@ -125,7 +125,7 @@ pub struct Tcp;
 #[async_trait]
 impl Net for Tcp {
     async fn listen(&self, address: SocketAddr) -> io::Result<Box<dyn Listener>> {
-        Ok(Box::new(TcpListener::bind(address).await?))
+        Ok(Box::new(journal_client::transport::listen(address).await?))
     }
 
     async fn connect(&self, address: &str) -> io::Result<BoxedIo> {
@@ -140,7 +140,7 @@ impl Listener for TcpListener {
     async fn accept(&mut self) -> io::Result<(BoxedIo, SocketAddr)> {
         let (stream, peer) = TcpListener::accept(self).await?;
         stream.set_nodelay(true)?;
-        Ok((Box::new(stream), peer))
+        Ok((Box::new(stream), SocketAddr::new(peer.ip().to_canonical(), peer.port())))
     }
 
     fn local_address(&self) -> io::Result<SocketAddr> {

@@ -212,7 +212,7 @@ impl Stream {
     /// The IP address of the other end.
     pub fn address(&self) -> Option<IpAddr> {
         match self {
-            Stream::Tcp(stream) => stream.peer_addr().ok().map(|address| address.ip()),
+            Stream::Tcp(stream) => stream.peer_addr().ok().map(|address| address.ip().to_canonical()),
             Stream::Unix(_) | Stream::Given(_) => None,
         }
     }

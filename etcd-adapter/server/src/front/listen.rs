@@ -20,7 +20,7 @@ use anyhow::Context;
 use etcd_replica::config::{Place, Url};
 use etcd_replica::process::drain::Drain;
 use etcd_replica::process::liveness::Liveness;
-use journal_client::transport::Io;
+use journal_client::transport::{self, Io};
 use rustix::net::sockopt;
 use serde::{Deserialize, Serialize};
 use tokio::net::{TcpListener, TcpStream, UnixListener};
@@ -133,7 +133,7 @@ impl ClientListener {
                 let own = url.clone();
                 let addresses = tokio::task::spawn_blocking(move || own.sockets()).await??;
                 for address in addresses {
-                    match TcpListener::bind(address).await {
+                    match transport::listen(address).await {
                         Ok(listener) => listeners.push(ClientListener::new(Socket::Tcp(listener), url.clone())),
                         // Skip this address, because `localhost` may resolve to `::1` on a machine without IPv6. Fail
                         // only if no address can be bound.
@@ -446,5 +446,18 @@ mod tests {
         let Ok(Stream::Tcp(accepted)) = accepted else { panic!("expected a TCP stream") };
         assert!(sockopt::socket_keepalive(&accepted).unwrap());
         assert_eq!(sockopt::tcp_keepidle(&accepted).unwrap(), TCP_KEEPALIVE_EVERY);
+    }
+
+    #[tokio::test]
+    async fn a_wildcard_accepts_ipv4_and_ipv6() {
+        let has_ipv6 = std::net::TcpListener::bind("[::1]:0").is_ok();
+        for url in ["http://0.0.0.0:0", "http://[::]:0"] {
+            let listener = ClientListener::open(&etcd_replica::config::url(url).unwrap()).await.unwrap().remove(0);
+            let port = listener.address().parse::<std::net::SocketAddr>().unwrap().port();
+            for host in ["127.0.0.1"].into_iter().chain(has_ipv6.then_some("::1")) {
+                let _client = TcpStream::connect((host, port)).await.unwrap();
+                assert_eq!(listener.next().await.address(), host.parse().ok(), "{url}");
+            }
+        }
     }
 }
