@@ -44,6 +44,7 @@ pub trait Connector: Send + Sync + 'static {
 /// unless plaintext was explicitly enabled.
 pub struct TcpConnector {
     security: Security,
+    local_address: Option<IpAddr>,
 }
 
 enum Security {
@@ -61,7 +62,12 @@ impl TcpConnector {
             (None, true) => Security::Plaintext,
             (None, false) => Security::PlaintextOnLoopback,
         };
-        Ok(TcpConnector { security })
+        Ok(TcpConnector { security, local_address: None })
+    }
+
+    /// Connections leave from this address. With `None`, the kernel chooses one by its routes.
+    pub fn with_local_address(self, local_address: Option<IpAddr>) -> Self {
+        TcpConnector { local_address, ..self }
     }
 }
 
@@ -81,7 +87,7 @@ impl Connector for TcpConnector {
         if let Security::PlaintextOnLoopback = self.security {
             refuse_beyond_loopback(address, &resolved)?;
         }
-        let stream = connect_to_any(address, &resolved).await?;
+        let stream = connect_to_any(address, &resolved, self.local_address).await?;
         prepare(&stream)?;
         let Security::Tls(config) = &self.security else {
             return Ok(Box::new(stream));
@@ -212,12 +218,12 @@ fn refuse_beyond_loopback(address: &str, resolved: &[SocketAddr]) -> io::Result<
 const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(200);
 
 /// Connects to the first address that accepts.
-async fn connect_to_any(address: &str, resolved: &[SocketAddr]) -> io::Result<TcpStream> {
+async fn connect_to_any(address: &str, resolved: &[SocketAddr], from: Option<IpAddr>) -> io::Result<TcpStream> {
     let mut last = io::Error::new(io::ErrorKind::NotFound, format!("{address} resolves to no IP address"));
     let mut resolved = resolved.iter().copied();
     let mut trying = FuturesUnordered::new();
     loop {
-        trying.extend(resolved.next().map(TcpStream::connect));
+        trying.extend(resolved.next().map(|to| connect_from(from, to)));
         if trying.is_empty() {
             return Err(last);
         }
@@ -230,6 +236,15 @@ async fn connect_to_any(address: &str, resolved: &[SocketAddr]) -> io::Result<Tc
             () = tokio::time::sleep(NEXT_ADDRESS_DELAY) => {}
         }
     }
+}
+
+async fn connect_from(from: Option<IpAddr>, to: SocketAddr) -> io::Result<TcpStream> {
+    let Some(from) = from else { return TcpStream::connect(to).await };
+    let socket = if to.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    socket.bind((from, 0).into()).map_err(|error| io::Error::new(error.kind(), format!("from {from}: {error}")))?;
+    socket.connect(to).await
+}
+
 /// Binds a listener. As in Go, and so in etcd, both `0.0.0.0` and `[::]` mean all addresses of IPv4 and IPv6
 /// (dual-stack). Such a listener shows an IPv4 client as `::ffff:a.b.c.d`, so the caller must use `to_canonical`.
 pub async fn listen(address: impl ToSocketAddrs) -> io::Result<TcpListener> {
@@ -292,7 +307,7 @@ mod tests {
         }
         let there = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addresses = [silent, there.local_addr().unwrap()];
-        let connected = connect_to_any("both:1", &addresses);
+        let connected = connect_to_any("both:1", &addresses, None);
         let connected = tokio::time::timeout(ChannelOptions::default().connect_timeout, connected).await;
         assert_eq!(connected.expect("the second address was not tried").unwrap().peer_addr().unwrap(), addresses[1]);
     }

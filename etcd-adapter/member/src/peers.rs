@@ -61,7 +61,7 @@ impl Peers {
             server: certificates(server.as_ref())?,
             client: client.map(|tls| Reloading::new(tls, FrontTls::client_config)).transpose()?.map(Arc::new),
             checks_address: settings.checks_peer_address,
-            tcp: TcpConnector::new(None, true)?,
+            tcp: TcpConnector::new(None, true)?.with_local_address(settings.config.peers.local_address),
         }))
     }
 
@@ -177,6 +177,17 @@ fn ip(bytes: &[u8]) -> Option<IpAddr> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn connections_leave_from_the_members_local_address() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = config::url(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
+        // The flags choose no loopback address, and a test can rely on no other.
+        let mut settings = crate::settings::tests::load("", &[]).unwrap();
+        settings.config.peers.local_address = "127.0.0.2".parse().ok();
+        let _connection = Peers::new(&settings).unwrap().open(&url, None).await.unwrap();
+        assert_eq!(listener.accept().await.unwrap().1.ip().to_string(), "127.0.0.2");
+    }
 
     #[test]
     fn a_certificate_with_names_must_name_the_peers_address() {

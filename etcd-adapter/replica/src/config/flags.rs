@@ -211,7 +211,7 @@ pub const FLAGS: &[Flag] = &[
         "",
         "Continue a replay whose state hash differs from other adapters' at this position; the log names the position",
     ),
-    flag(MAINTENANCE, "feature-gates", "NAME=BOOL,..", "", "etcd's feature gates are accepted, but have no effect"),
+    flag(MAINTENANCE, "feature-gates", "NAME=BOOL,..", "", "etcd's gates; only SetMemberLocalAddr has an effect"),
     flag(LOGS, "log-level", "LEVEL", "info", "debug, info, warn, error, panic or fatal"),
     flag(LOGS, "log-format", "json|console", "json", "The format of log lines"),
     flag(LOGS, "log-outputs", "PLACE,..", "default", "Where to log: stderr (same as default), stdout, or file paths"),

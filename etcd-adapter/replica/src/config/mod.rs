@@ -15,6 +15,7 @@ mod values;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -290,8 +291,16 @@ fn build(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> Result
     let self_signed = tls::self_signed(g, "", &data_dir.join("fixtures/client"), &listeners);
     let tls = tls::build(g, listeners.iter().any(|url| url.tls), self_signed.as_ref());
     let options = tls.as_ref().map(|tls| tls.options.clone()).unwrap_or_default();
-    let context =
-        peers::Context { name: &name, data_dir: &data_dir, source: &source, clients: &listen_client, options };
+    let advertised = g.list("initial-advertise-peer-urls", values::url);
+    let local_address = build_local_address(g, &advertised);
+    let context = peers::Context {
+        name: &name,
+        data_dir: &data_dir,
+        source: &source,
+        clients: &listen_client,
+        options,
+        local_address,
+    };
     let peers = peers::build(g, context);
     if g.is_given("listen-client-urls") && !g.is_given("advertise-client-urls") {
         g.problems.push("advertise-client-urls: it is required when listen-client-urls is set".into());
@@ -299,7 +308,7 @@ fn build(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> Result
     let texts = |urls: Vec<Url>| urls.into_iter().map(|url| url.text).collect();
     let config = Config {
         client_urls: texts(g.list("advertise-client-urls", values::url)),
-        peer_urls: texts(g.list("initial-advertise-peer-urls", values::url)),
+        peer_urls: texts(advertised),
         auth: auth::build(g),
         compaction: build_compaction(g),
         auto_disarm: g.get("auto-disarm", values::boolean).unwrap_or(false),
@@ -349,8 +358,15 @@ fn build(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> Result
         ignored: std::mem::take(&mut g.ignored),
         file,
     };
-    g.list("feature-gates", feature_gate);
     given.finish(config)
+}
+
+/// With the gate `SetMemberLocalAddr`, etcd connects to peers from its first advertised IP address that is not
+/// loopback.
+fn build_local_address(g: &mut GivenValues, advertised: &[Url]) -> Option<IpAddr> {
+    let gates: BTreeMap<String, bool> = g.list("feature-gates", feature_gate).into_iter().collect();
+    let is_on = gates.get("SetMemberLocalAddr").or(gates.get("AllAlpha")) == Some(&true);
+    advertised.iter().filter_map(Url::ip).find(|ip| is_on && !ip.is_loopback() && !ip.is_unspecified())
 }
 
 fn build_transport(g: &mut GivenValues) -> Transport {
@@ -502,7 +518,7 @@ fn extensive(text: &str) -> Result<bool, String> {
     }
 }
 
-fn feature_gate(text: &str) -> Result<(), String> {
+fn feature_gate(text: &str) -> Result<(String, bool), String> {
     const GATES: [&str; 10] = [
         "AllAlpha",
         "AllBeta",
@@ -516,9 +532,9 @@ fn feature_gate(text: &str) -> Result<(), String> {
         "StopGRPCServiceOnDefrag",
     ];
     let (name, value) = text.split_once('=').ok_or("write NAME=true or NAME=false")?;
-    values::boolean(value)?;
+    let is_on = values::boolean(value)?;
     if GATES.contains(&name) || name == "TxnModeWriteWithSharedBuffer" {
-        Ok(())
+        Ok((name.to_owned(), is_on))
     } else {
         Err("there is no such feature gate".into())
     }

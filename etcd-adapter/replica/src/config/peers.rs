@@ -1,5 +1,6 @@
 //! The settings for peers, and the one rule that says through which peer URLs clients may be forwarded.
 
+use std::net::IpAddr;
 use std::path::Path;
 
 use journal_client::tls::{FrontTls, TlsOptions};
@@ -21,6 +22,8 @@ pub struct Peers {
     pub self_signed: Option<SelfSigned>,
     /// Peer URLs from `--initial-cluster`. They are used to find the other adapters until the journal has been read.
     pub known: Vec<Url>,
+    /// The address from which connections to peers leave. `None`: the kernel chooses it.
+    pub local_address: Option<IpAddr>,
     /// How far a peer that is not authenticated may be, or why there may be none.
     open: Result<Reach, Unsafe>,
 }
@@ -88,10 +91,11 @@ pub struct Context<'a> {
     pub source: &'a Source,
     pub clients: &'a [Url],
     pub options: TlsOptions,
+    pub local_address: Option<IpAddr>,
 }
 
 pub fn build(g: &mut GivenValues, context: Context<'_>) -> Peers {
-    let Context { name, data_dir, source, clients, options } = context;
+    let Context { name, data_dir, source, clients, options, local_address } = context;
     let mut urls = g.list("listen-peer-urls", values::url);
     if matches!(source, Source::Ephemeral) && !urls.is_empty() {
         urls.clear();
@@ -111,7 +115,7 @@ pub fn build(g: &mut GivenValues, context: Context<'_>) -> Peers {
     };
     let members = g.list("initial-cluster", values::member);
     let known = members.into_iter().filter(|(whose, _)| whose != name).map(|(_, url)| url).collect();
-    let mut peers = Peers { listen: Vec::new(), closed: Vec::new(), tls, self_signed, known, open };
+    let mut peers = Peers { listen: Vec::new(), closed: Vec::new(), tls, self_signed, known, local_address, open };
     peers.listen_where_safe(urls);
     peers
 }

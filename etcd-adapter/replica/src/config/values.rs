@@ -52,6 +52,12 @@ impl Url {
         ServerName::try_from(host_of(address).to_owned()).ok()
     }
 
+    /// The host, if it is written as an IP address.
+    pub fn ip(&self) -> Option<IpAddr> {
+        let Place::Tcp(address) = &self.place else { return None };
+        host_of(address).parse().ok()
+    }
+
     /// Whether `urls` name this address both with TLS and without. One listener then serves both.
     pub fn is_shared_in(&self, urls: &[Url]) -> bool {
         urls.iter().any(|other| other.place == self.place && other.tls != self.tls)
