@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::Context;
-use etcd_replica::config::{Config, Url};
+use etcd_replica::config::{Config, Url, load_yaml};
 use journal_service::settings::variable;
-use yaml_rust2::{Yaml, YamlEmitter, YamlLoader};
+use yaml_rust2::{Yaml, YamlEmitter};
 
 use crate::settings::{Settings, etcd_flags};
 
@@ -44,8 +44,7 @@ impl Rewrite<'_> {
 
     /// The text of a configuration file. A file stays a file, because etcd has some settings only there.
     pub fn file(&self, text: &str) -> anyhow::Result<String> {
-        let top = YamlLoader::load_from_str(text)?.into_iter().next();
-        let mut settings = top.and_then(Yaml::into_hash).unwrap_or_default();
+        let mut settings = load_yaml(text)?.into_hash().unwrap_or_default();
         for name in self.omitted {
             settings.remove(&Yaml::String((*name).into()));
         }
@@ -148,7 +147,7 @@ mod tests {
         let settings = load(&format!("--config-file {}", file.path().display()), &[]).unwrap();
         let text = Rewrite { settings: &settings, current_dir: "/here".as_ref(), omitted: &[] }
             .file(settings.given.file().unwrap());
-        let top = &YamlLoader::load_from_str(&text.unwrap()).unwrap()[0];
+        let top = load_yaml(&text.unwrap()).unwrap();
         assert_eq!((top["name"].as_str(), top["snapshot-count"].as_i64()), (Some("7"), Some(5)));
         assert_eq!(top["client-transport-security"]["cert-file"].as_str(), Some("/here/c"));
         assert_eq!(top["listen-peer-urls"].as_str(), Some("unix://peers:0"));

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use yaml_rust2::{Yaml, YamlLoader};
+use yaml_rust2::parser::{Event, EventReceiver, Parser};
+use yaml_rust2::scanner::TScalarStyle;
+use yaml_rust2::{ScanError, Yaml};
 
 /// The nested blocks of etcd's file. A setting in a block stands for the flag with the same name plus a prefix:
 /// `cert-file` in `peer-transport-security` is `peer-cert-file`. Each tuple has the block's name, the prefix for most
@@ -13,10 +15,71 @@ const BLOCKS: [(&str, &str, &str); 3] = [
     ("socket-options", "socket-", ""),
 ];
 
-/// Reads the text into flags and their values, or reports the problems. As in etcd, only the first document counts.
+/// The settings that etcd's file gives in nanoseconds, and that have an effect here.
+const DURATIONS: [&str; 5] = [
+    "grpc-keepalive-interval",
+    "grpc-keepalive-min-time",
+    "grpc-keepalive-timeout",
+    "warning-unary-request-duration",
+    "watch-progress-notify-interval",
+];
+
+/// Reads YAML as etcd does, which `YamlLoader` does not: `yes`, `off` and the like are booleans (YAML 1.1), and a
+/// repeated key has its last value. Only the first document counts.
+pub fn load(text: &str) -> Result<Yaml, ScanError> {
+    let mut loader = Loader::default();
+    Parser::new_from_str(text).load(&mut loader, false)?;
+    Ok(loader.nodes.pop().unwrap_or(Yaml::Null))
+}
+
+#[derive(Default)]
+struct Loader {
+    /// The finished nodes whose list or block has not ended yet.
+    nodes: Vec<Yaml>,
+    /// For each open list or block, its first place in `nodes`, and its anchor.
+    open: Vec<(usize, usize)>,
+    anchors: BTreeMap<usize, Yaml>,
+}
+
+impl EventReceiver for Loader {
+    fn on_event(&mut self, event: Event) {
+        let (node, anchor) = match event {
+            Event::SequenceStart(anchor, _) | Event::MappingStart(anchor, _) => {
+                return self.open.push((self.nodes.len(), anchor));
+            }
+            Event::SequenceEnd | Event::MappingEnd => {
+                let (first, anchor) = self.open.pop().unwrap_or_default();
+                let mut items = self.nodes.drain(first..);
+                if event == Event::SequenceEnd {
+                    (Yaml::Array(items.collect()), anchor)
+                } else {
+                    (Yaml::Hash(std::iter::from_fn(|| items.next().zip(items.next())).collect()), anchor)
+                }
+            }
+            Event::Scalar(text, style, anchor, tag) => {
+                let is_text = style != TScalarStyle::Plain || tag.is_some_and(|tag| tag.suffix == "str");
+                let node = match text.as_str() {
+                    _ if is_text => Yaml::String(text),
+                    "y" | "Y" | "yes" | "Yes" | "YES" | "on" | "On" | "ON" => Yaml::Boolean(true),
+                    "n" | "N" | "no" | "No" | "NO" | "off" | "Off" | "OFF" => Yaml::Boolean(false),
+                    plain => Yaml::from_str(plain),
+                };
+                (node, anchor)
+            }
+            Event::Alias(anchor) => (self.anchors.get(&anchor).cloned().unwrap_or(Yaml::BadValue), 0),
+            _ => return,
+        };
+        if anchor > 0 {
+            self.anchors.insert(anchor, node.clone());
+        }
+        self.nodes.push(node);
+    }
+}
+
+/// Reads the text into flags and their values, or reports the problems.
 pub fn parse(text: &str) -> Result<BTreeMap<String, String>, Vec<String>> {
     let problem = |why: &dyn std::fmt::Display| format!("config-file: {why}");
-    let documents = YamlLoader::load_from_str(text).map_err(|error| vec![problem(&error)])?;
+    let top = load(text).map_err(|error| vec![problem(&error)])?;
     let (mut settings, mut problems) = (BTreeMap::new(), Vec::new());
     let mut set = |flag: String, value: &Yaml| match value_of(&flag, value) {
         _ if value.is_null() => {}
@@ -24,8 +87,7 @@ pub fn parse(text: &str) -> Result<BTreeMap<String, String>, Vec<String>> {
         Some(_) if settings.contains_key(&flag) => problems.push(problem(&format_args!("`{flag}` is set twice"))),
         Some(value) => drop(settings.insert(flag, value)),
     };
-    let top = documents.first().unwrap_or(&Yaml::Null);
-    for (name, value) in entries(top).ok_or_else(|| vec![problem(&"write one `name: value` for each setting")])? {
+    for (name, value) in entries(&top).ok_or_else(|| vec![problem(&"write one `name: value` for each setting")])? {
         match (BLOCKS.iter().find(|(block, ..)| *block == name), entries(value)) {
             (Some((_, prefix, allowed_prefix)), Some(nested)) => {
                 for (name, value) in nested {
@@ -53,6 +115,9 @@ fn value_of(flag: &str, value: &Yaml) -> Option<String> {
         Yaml::Array(items) => items.iter().map(scalar).collect(),
         Yaml::Hash(_) if flag == "feature-gates" => {
             entries(value)?.into_iter().map(|(gate, on)| Some(format!("{gate}={}", scalar(on)?))).collect()
+        }
+        Yaml::Integer(nanoseconds) if DURATIONS.contains(&flag.trim_start_matches("experimental-")) => {
+            return Some(format!("{}ns", (*nanoseconds).max(0)));
         }
         _ => return scalar(value),
     };
@@ -130,12 +195,19 @@ mod tests {
     }
 
     #[test]
+    fn booleans_and_repeated_keys_are_read_as_by_etcd() {
+        let text = "name: a\nauto-tls: yes\npre-vote: off\nname: &name 'no'\ndata-dir: *name\n---\nname: b\n";
+        let expected =
+            [pair("auto-tls", "true"), pair("data-dir", "no"), pair("name", "no"), pair("pre-vote", "false")];
+        assert_eq!(settings(text), expected);
+    }
+
+    #[test]
     fn a_mistake_is_reported_with_its_line_or_its_setting() {
         for (text, why) in [
             ("name", "write one `name: value`"),
             ("- a", "write one `name: value`"),
             ("a: 1\nname: 'a", "line 2"),
-            ("name: a\nname: b", "duplicated key"),
             ("cert-file: a\nclient-transport-security:\n  cert-file: b", "`cert-file` is set twice"),
             ("other:\n  name: a", "`other` takes no nested settings"),
         ] {

@@ -23,7 +23,7 @@ use etcd_http2::connection::Transport;
 
 pub use auth::{Auth, Tokens};
 use clap::ArgMatches;
-pub use file::parse as parse_file;
+pub use file::{load as load_yaml, parse as parse_file};
 pub use flags::{ETCD_FLAGS, FLAGS, command, with_two_dashes};
 use journal_client::tls::{FrontTls, Identity};
 use journal_service::log::{Log, Output};
@@ -484,8 +484,8 @@ fn threads_by_cores() -> usize {
 }
 
 fn log_level(text: &str) -> Result<String, String> {
-    match text {
-        "debug" | "info" | "warn" | "error" => Ok(text.into()),
+    match text.to_ascii_lowercase().as_str() {
+        level @ ("debug" | "info" | "warn" | "error") => Ok(level.into()),
         "dpanic" | "panic" | "fatal" => Ok("error".into()),
         // Pass on a filter that sets levels for single modules, such as `info,crate::watch=debug`.
         _ if text.contains('=') => Ok(text.into()),

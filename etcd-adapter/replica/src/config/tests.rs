@@ -186,7 +186,7 @@ fn srv_5_flags_that_are_unsafe_to_ignore_are_refused_with_advice() {
 
 #[test]
 fn all_problems_are_reported_together() {
-    let text = problems(&["--listen-client-urls=localhost", "--max-txn-ops=many", "--client-cert-auth"]);
+    let text = problems(&["--listen-client-urls=localhost", "--max-txn-ops=many", "--client-crl-file=r"]);
     for name in ["listen-client-urls", "max-txn-ops", "trusted-ca-file", "journal-endpoints"] {
         assert!(text.contains(name), "{name} is missing in {text}");
     }
@@ -300,4 +300,49 @@ fn srv_5_etcds_sample_file_is_accepted_with_a_journal_beside_it() {
         ["client", "peer"].iter().all(|whose| text.contains(&format!("{whose}-cert-allowed-cn: cannot be"))),
         "{text}"
     );
+}
+
+#[test]
+fn numbers_in_a_file_are_nanoseconds() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let text = "ephemeral: true\nexperimental-watch-progress-notify-interval: 7000000000\n\
+        warning-unary-request-duration: 1000000\ngrpc-keepalive-min-time: -1\ngrpc-keepalive-interval: 2000000000\n\
+        grpc-keepalive-timeout: 3000000000\nauto-compaction-retention: 4\n";
+    std::fs::write(&file, text).unwrap();
+    let config = load(&["--config-file", file.path().to_str().unwrap()]).unwrap();
+    let Transport { keepalive_min_time, keepalive_interval, keepalive_timeout, .. } = config.transport;
+    let times = [config.progress_interval, config.slow, keepalive_min_time, keepalive_interval, keepalive_timeout];
+    assert_eq!(times, [7000, 1, 0, 2000, 3000].map(Duration::from_millis));
+    assert_eq!(config.compaction, AutoCompaction::Periodic(Duration::from_secs(4 * 3600)));
+}
+
+#[test]
+fn a_log_level_may_have_capitals() {
+    assert_eq!(load(&["--ephemeral", "--log-level=INFO"]).unwrap().log.level, "info");
+}
+
+#[test]
+fn client_cert_auth_needs_a_ca_only_where_etcd_acts_on_it() {
+    let with = |scheme: &str, more: &str| {
+        let urls = format!("--listen-client-urls={scheme}://127.0.0.1:1 --advertise-client-urls=http://a:1");
+        load(&format!("--ephemeral --client-cert-auth {urls} {more}").split_whitespace().collect::<Vec<_>>())
+    };
+    for (scheme, more) in [("http", ""), ("http", "--cert-file=c --key-file=k"), ("https", "--auto-tls")] {
+        assert!(with(scheme, more).unwrap().ignored[0].starts_with("client-cert-auth"), "{more}");
+    }
+    assert!(with("https", "--cert-file=c --key-file=k").unwrap_err().to_string().contains("trusted-ca-file"));
+}
+
+#[test]
+fn the_gate_set_member_local_addr_chooses_etcds_address() {
+    let local_address = |gates: &str| {
+        let urls = "--initial-advertise-peer-urls=http://a:1,http://127.0.0.1:1,http://[fd00::1]:1,http://10.0.0.1:1";
+        load(&["--ephemeral", urls, "--feature-gates", gates]).unwrap().peers.local_address
+    };
+    for gates in ["SetMemberLocalAddr=true", "AllAlpha=true"] {
+        assert_eq!(local_address(gates), "fd00::1".parse().ok(), "{gates}");
+    }
+    for gates in ["InitialCorruptCheck=true", "SetMemberLocalAddr=false,AllAlpha=true"] {
+        assert_eq!(local_address(gates), None, "{gates}");
+    }
 }

@@ -59,7 +59,7 @@ pub fn self_signed(g: &mut GivenValues, prefix: &str, dir: &Path, urls: &[Url]) 
 
 pub fn build(g: &mut GivenValues, needed: bool, self_signed: Option<&SelfSigned>) -> Option<FrontTls> {
     let [cert, key] = ["cert-file", "key-file"].map(|name| g.text(name).map(PathBuf::from));
-    let clients = build_clients(g);
+    let clients = build_clients(g, needed && self_signed.is_none());
     let options = build_tls_options(g);
     match (cert, key) {
         (Some(cert), Some(key)) => Some(FrontTls { identity: Identity { cert, key }, clients, options }),
@@ -124,12 +124,18 @@ fn name(text: &str) -> Result<ServerName<'static>, String> {
 
 /// Reads the rules for client certificates. As with etcd, clients must present a certificate as soon as a CA is
 /// configured, even without `client-cert-auth`.
-fn build_clients(g: &mut GivenValues) -> Option<Clients> {
+///
+/// Without a CA, etcd ignores `client-cert-auth` unless it `serves_cert_file`. Then it trusts the system's authorities,
+/// which would admit the holder of any public certificate, so that is refused here.
+fn build_clients(g: &mut GivenValues, serves_cert_file: bool) -> Option<Clients> {
     let [ca, revoked] = ["trusted-ca-file", "client-crl-file"].map(|name| g.text(name).map(PathBuf::from));
     let (names, common_names) = build_names(g, "client-cert-allowed-hostname", "client-cert-allowed-cn");
     let demanded = g.get("client-cert-auth", values::boolean).unwrap_or(false);
-    if ca.is_none() && (demanded || revoked.is_some() || !names.is_empty() || !common_names.is_empty()) {
+    let has_lists = revoked.is_some() || !names.is_empty() || !common_names.is_empty();
+    if ca.is_none() && (has_lists || demanded && serves_cert_file) {
         g.problems.push("trusted-ca-file: it is required to verify client certificates".into());
+    } else if ca.is_none() && demanded {
+        g.ignored.push("client-cert-auth (without trusted-ca-file, no client needs a certificate)".into());
     }
     ca.map(|ca| Clients { ca, revoked, names, common_names, servers_only: false })
 }
