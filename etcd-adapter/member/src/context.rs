@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::children::{Adapter, Node};
 use super::directory::Directory;
+use super::own_url;
 use super::peers::{Nodes, Peers};
 use super::ports::Ports;
 use super::settings::{Engine, Settings};
@@ -42,8 +43,9 @@ pub struct Member {
 impl Member {
     /// Locks the directory, and binds the listeners.
     pub async fn open(settings: Settings, program: PathBuf) -> anyhow::Result<Arc<Member>> {
-        let (directory, settings) = (Directory::of(&settings), Arc::new(settings));
+        let directory = Directory::of(&settings);
         let _lock = directory.lock()?;
+        let settings = Arc::new(own_url::complete(settings, &directory)?);
         self_signed::ensure(&settings.config)?;
         let peers = Peers::new(&settings)?;
         let ports = Ports::open(&settings, peers.clone()).await?;

@@ -14,6 +14,7 @@ mod context;
 mod directory;
 mod force;
 mod journal;
+mod own_url;
 mod peers;
 mod ports;
 mod settings;

@@ -333,7 +333,11 @@ async fn etcd_is_healthy(stock: &Handle, configured: &str) -> anyhow::Result<Hea
         bail!("the etcd of {} is not connected", member.name);
     }
     let own = addresses.get(&id).context("this member is not listed")?.clone();
-    ensure!(own == configured, "etcd lists this member at {own}, not at {configured}: run `etcdctl member update`");
+    ensure!(
+        own == configured,
+        "etcd lists this member at {own}, not at {configured}: correct --initial-advertise-peer-urls, or run \
+         `etcdctl member update` if the member has moved"
+    );
     let basis = format!("{:x} {addresses:x?}", list.cluster_id);
     Ok(Healthy { basis, addresses: addresses.into_values().collect(), own })
 }
