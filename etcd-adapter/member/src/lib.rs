@@ -54,6 +54,10 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
         eprintln!("etcd: {} is a copy of this program: put the etcd that ran here in its place", stock::PROGRAM);
         return ExitCode::from(USAGE);
     }
+    if args.get(1).is_some_and(|word| stock::COMMANDS.iter().any(|command| word == command)) {
+        eprintln!("etcd: {:#}", stock::exec(&args[1..]));
+        return ExitCode::FAILURE;
+    }
     let matches = settings::parse(args.clone()).unwrap_or_else(|error| error.exit());
     if matches.get_flag("version") {
         program::print_version();
@@ -69,10 +73,18 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     let manager = ServiceManager(environment.get("NOTIFY_SOCKET").cloned());
     let name = args.first().map(PathBuf::from).unwrap_or_default();
     let log = settings.config.log.clone();
-    program::run(log, false, supervise(settings, &name, manager), |error| {
+    program::run(log, false, supervise(settings, &name, manager), code_of)
+}
+
+fn code_of(error: &anyhow::Error) -> ExitCode {
+    let ended = error.downcast_ref::<stock::Ended>();
+    if ended.is_some_and(|ended| ended.0.success()) {
+        // etcd exits like this when its member is removed.
+        tracing::info!("{error}");
+    } else {
         tracing::error!("the member exits with an error: {error:#}");
-        ExitCode::FAILURE
-    })
+    }
+    ended.map_or(ExitCode::FAILURE, stock::Ended::pass_on)
 }
 
 /// Runs the member until a signal stops it. A second signal ends it at once.

@@ -111,7 +111,10 @@ fn command() -> Command {
     };
     Command::new("etcd")
         .about("An etcd member that keeps its data in a journal")
-        .override_usage("etcd [flags]\n       etcd --config-file FILE\n       etcd --version\n       etcd COMMAND")
+        .override_usage(
+            "etcd [flags]\n       etcd --config-file FILE\n       etcd --version\n       etcd COMMAND\n       \
+             etcd gateway|grpc-proxy ...    (runs etcd.stock)",
+        )
         .disable_version_flag(true)
         .arg(Arg::new("version").long("version").action(ArgAction::SetTrue).help("Print the version"))
         .args_override_self(true)

@@ -10,14 +10,16 @@ mod command;
 mod handle;
 mod pages;
 
-use std::os::unix::process::ExitStatusExt;
+use std::ffi::OsString;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
-use std::process::{ExitStatus, Stdio};
+use std::process::{ExitCode, ExitStatus, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use etcd_recovery::work::WorkDir;
-use etcd_replica::config::program;
+use etcd_replica::config::{Place, program};
+use journal_client::transport::check_address;
 use rustix::process::{Pid, Signal, getpid, getppid, kill_process, set_parent_process_death_signal};
 use tokio::process::{Child, Command};
 use tokio::task::JoinSet;
@@ -34,6 +36,8 @@ use super::settings::{Engine, Settings};
 
 /// The file name of stock etcd, beside this program.
 pub const PROGRAM: &str = "etcd.stock";
+/// The commands of etcd that need no data directory. Stock etcd runs them.
+pub const COMMANDS: [&str; 2] = ["gateway", "grpc-proxy"];
 /// The name of the rewritten configuration file.
 const FILE: &str = "etcd.yaml";
 /// How long etcd may take to stop before it is killed. With its default timeouts it needs at most 7 s to hand over
@@ -41,6 +45,8 @@ const FILE: &str = "etcd.yaml";
 const STOP_MAX: Duration = Duration::from_secs(28);
 /// Interval between checks whether etcd has begun to serve.
 const READY_CHECK_EVERY: Duration = Duration::from_millis(100);
+/// Interval between two looks for new sockets of peers.
+const LINK_EVERY: Duration = Duration::from_millis(250);
 /// How long etcd may take to serve in a trial. It first reads its whole database.
 const TRIAL_MAX: Duration = Duration::from_secs(300);
 /// The settings that a trial leaves out, because with them it would write to the member's own files.
@@ -54,6 +60,44 @@ pub fn beside(name: &str) -> Option<PathBuf> {
     let started = std::env::args_os().next().and_then(|started| program(started.as_ref()).ok());
     let places = [started, std::env::current_exe().ok()].into_iter().flatten();
     places.map(|program| program.with_file_name(name)).find(|path| path.is_file())
+}
+
+/// Replaces this process by stock etcd, with these arguments. Returns only if that fails.
+pub fn exec(args: &[OsString]) -> anyhow::Error {
+    let Some(program) = beside(PROGRAM) else {
+        return anyhow!("only stock etcd has this command: put it beside this program, as {PROGRAM}");
+    };
+    anyhow!(std::process::Command::new(&program).args(args).exec())
+        .context(format!("cannot start {}", program.display()))
+}
+
+/// Stock etcd has exited by itself.
+#[derive(Debug)]
+pub struct Ended(pub ExitStatus);
+
+impl std::fmt::Display for Ended {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "stock etcd ended ({}): see its log above", self.0)
+    }
+}
+
+impl Ended {
+    /// Ends this process by etcd's signal, or returns etcd's exit code, because a service manager decides by them
+    /// whether to restart the member. For example, `Restart=on-abnormal` restarts only after a signal.
+    #[expect(unsafe_code, reason = "the standard library cannot reset a signal's handler")]
+    pub fn pass_on(&self) -> ExitCode {
+        if let Some(signal) = self.0.signal() {
+            journal_service::stderr::flush();
+            // SAFETY: neither call takes a pointer, and the default action runs no code of this process.
+            unsafe {
+                libc::signal(signal, libc::SIG_DFL);
+                libc::raise(signal);
+            }
+        }
+        // The first process of a container survives its own signals. It reports them as a shell does.
+        let code = self.0.code().or(self.0.signal().map(|signal| 128 + signal));
+        code.and_then(|code| u8::try_from(code).ok()).map_or(ExitCode::FAILURE, ExitCode::from)
+    }
 }
 
 /// Fails unless stock etcd serves from `data_dir` with the member's settings. That directory must be a scratch copy
@@ -106,6 +150,9 @@ impl Stock {
         let process = command(&program, settings, sockets.path(), &[])?.spawn();
         let process = process.with_context(|| format!("cannot start {}", program.display()))?;
         let (mut tasks, mut peers) = (JoinSet::new(), JoinSet::new());
+        if matches!(settings.peer_url.place, Place::Unix(_)) {
+            peers.spawn(link_peer_sockets(std::env::current_dir()?, sockets.path().to_owned()));
+        }
         for listener in &ports.clients {
             let socket = command::client_socket(&settings.config, &listener.url);
             tasks.spawn(handle.clone().accept_clients(listener.clone(), socket));
@@ -123,7 +170,7 @@ impl Stock {
     /// knows whether to restart it, and a removed member must stay down. Cancel-safe.
     pub async fn ended(&mut self) -> anyhow::Error {
         match self.process.wait().await {
-            Ok(status) => anyhow!("stock etcd ended ({status}): see its log above"),
+            Ok(status) => anyhow!(Ended(status)),
             Err(error) => anyhow!(error).context("cannot wait for stock etcd"),
         }
     }
@@ -208,6 +255,20 @@ fn die_with_parent(command: &mut Command) {
             // If the parent died before that call, the kernel will never send the signal.
             if getppid() == Some(parent) { Ok(()) } else { Err(rustix::io::Errno::SRCH.into()) }
         });
+    }
+}
+
+/// With `unix://host:port` as a peer URL, etcd connects to the file `host:port` in its working directory. So this links
+/// such files of the operator's directory into the private one, whose own sockets have the port 0.
+async fn link_peer_sockets(outside: PathBuf, private: PathBuf) {
+    loop {
+        for file in std::fs::read_dir(&outside).into_iter().flatten().flatten() {
+            if file.file_name().to_str().is_some_and(|name| check_address(name).is_ok() && !name.ends_with(":0")) {
+                // The usual error is that the link exists.
+                let _ = std::os::unix::fs::symlink(file.path(), private.join(file.file_name()));
+            }
+        }
+        sleep(LINK_EVERY).await;
     }
 }
 
