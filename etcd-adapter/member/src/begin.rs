@@ -12,6 +12,8 @@ use etcd_replica::config::{self, Url};
 use futures::future::join_all;
 use http::StatusCode;
 use journal_client::{Cluster, NodeStatus, TrimPolicy};
+use journal_server::config::InitialCluster;
+use journal_server::identity::forming::list_hash;
 use tokio::time::{sleep, timeout};
 
 use super::context::Member;
@@ -42,6 +44,8 @@ enum Seen {
     StockEtcd,
     /// An adapter serves.
     Journal,
+    /// Their nodes belong to a cluster that, as far as they show, has another `--initial-cluster-token`.
+    OtherToken,
 }
 
 /// Decides how an empty directory begins. For the journal, writes the record. For stock etcd, changes nothing.
@@ -56,7 +60,7 @@ pub async fn decide(member: &Member) -> anyhow::Result<Engine> {
     if settings.engine == Engine::Etcd && !is_existing(settings)? {
         // The others may still run on the journal. Stock etcd decides about flags that only it knows, as for discovery.
         if let Ok(initial) = Initial::of(settings) {
-            look(member, &initial).await?;
+            look_past_other_token(member, &initial).await?;
         }
         return Ok(Engine::Etcd);
     }
@@ -64,10 +68,10 @@ pub async fn decide(member: &Member) -> anyhow::Result<Engine> {
     let has_node = settings.journal_endpoints.is_empty();
     let mut has_logged = false;
     while settings.journal_endpoints.is_empty() {
-        match look(member, &initial).await? {
+        match look_past_other_token(member, &initial).await? {
             Seen::StockEtcd => return Ok(Engine::Etcd),
             Seen::Nothing if !initial.is_new => {}
-            Seen::Nothing | Seen::Journal => break,
+            _ => break,
         }
         if !std::mem::replace(&mut has_logged, true) {
             tracing::info!("waiting for a member of --initial-cluster to serve, in order to join its cluster");
@@ -101,7 +105,7 @@ pub async fn form(member: &Member, mut record: Record) -> anyhow::Result<()> {
     let others = record.peers.iter().filter_map(|url| config::url(url).ok()).collect();
     let initial = Initial { address: plan.address, others, is_new: true };
     let is_in_vain = async {
-        while !matches!(look(member, &initial).await, Ok(Seen::StockEtcd) | Err(_)) {
+        while !matches!(look(member, &initial).await, Ok(Seen::StockEtcd | Seen::OtherToken) | Err(_)) {
             sleep(4 * ASK_AGAIN).await;
         }
     };
@@ -158,6 +162,22 @@ fn undo(member: &Member) -> anyhow::Result<()> {
     directory.remove_record()
 }
 
+/// Like [`look`], but waits while the others run a cluster with another token. So a cluster can be built anew one
+/// member after the other, as with etcd.
+async fn look_past_other_token(member: &Member, initial: &Initial) -> anyhow::Result<Seen> {
+    let mut has_logged = false;
+    loop {
+        match look(member, initial).await? {
+            Seen::OtherToken if std::mem::replace(&mut has_logged, true) => sleep(ASK_AGAIN).await,
+            Seen::OtherToken => tracing::warn!(
+                "waiting for the other members to leave their cluster, and to begin an empty one with this \
+                 --initial-cluster-token. If only this member has lost its data: remove it and add it again"
+            ),
+            seen => return Ok(seen),
+        }
+    }
+}
+
 /// Asks the other members. Fails if their cluster has no place for this directory.
 async fn look(member: &Member, initial: &Initial) -> anyhow::Result<Seen> {
     let pages = join_all(initial.others.iter().map(|url| members_page(member, url)));
@@ -168,17 +188,29 @@ async fn look(member: &Member, initial: &Initial) -> anyhow::Result<Seen> {
         return Ok(Seen::StockEtcd);
     }
     let own = member.directory.node_file()?.map(|file| file.node_id.0);
-    for node in nodes.iter().flatten().filter(|node| !node.members.is_empty() && !node.removed) {
+    let in_cluster = || nodes.iter().flatten().filter(|node| !node.members.is_empty() && !node.removed);
+    let token = member.settings.given.text("initial-cluster-token").filter(|_| initial.is_new);
+    let has_other_token = token.is_some_and(|token| !in_cluster().any(|node| was_formed_with(node, token)));
+    for node in in_cluster() {
         match node.members.iter().find(|listed| listed.address == initial.address) {
-            Some(listed) if Some(listed.node_id) != own => return Err(lost_data(&member.settings)),
+            Some(listed) if Some(listed.node_id) == own => {}
+            _ if has_other_token => return Ok(Seen::OtherToken),
+            Some(_) => return Err(lost_data(&member.settings)),
             None if initial.is_new => bail!(
                 "the cluster exists already, without this member: run `etcdctl member add`, and start with \
                  --initial-cluster-state=existing. Nothing was changed"
             ),
-            _ => {}
+            None => {}
         }
     }
     Ok(if answered(StatusCode::NOT_FOUND) { Seen::Journal } else { Seen::Nothing })
+}
+
+/// A node that has joined later, or that a switch has formed, does not know the operator's token. Its cluster then
+/// counts as another one. That is safe, because the member only waits where it would have exited.
+fn was_formed_with(node: &NodeStatus, token: &str) -> bool {
+    let members = node.initial_cluster.iter().map(|listed| (listed.name.clone(), listed.address.clone())).collect();
+    node.list_hash == list_hash(&InitialCluster { members, token: token.to_owned() })
 }
 
 /// How a peer port answers the question that stock etcd asks first. A member whose adapter serves answers with 404.
