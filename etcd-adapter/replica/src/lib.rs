@@ -202,6 +202,29 @@ impl Replica {
         raised.then_some(Alarm { kind: AlarmKind::NoSpace, member })
     }
 
+    /// Returns whether `cost` more bytes fit into the quota. If not, raises the NOSPACE alarm, unless compacted
+    /// revisions are still being deleted. In that case the deletion will free space, so the shortage is temporary and
+    /// affects only this adapter. An alarm would then be out of proportion, because it stops writes on all adapters
+    /// until an operator disarms it.
+    pub fn enforce_quota(&self, cost: u64) -> bool {
+        let fits = |bytes: u64| self.config.limits.quota_bytes.is_none_or(|quota| bytes + cost < quota);
+        if fits(self.view.logical_bytes()) {
+            return true;
+        }
+        // The view's size is a copy that is cheap to read, but it may be too high, because compacted rows are deleted
+        // in the background. So check the state's exact size before refusing.
+        let (bytes, will_shrink) = self.view.with_state(|state| (state.logical_bytes(), state.will_shrink()));
+        if fits(bytes) {
+            return true;
+        }
+        // A table that is applied, but is not in force yet, may allow this size.
+        let is_read = partitions::source(&self.view) == self.partitions.source();
+        if !will_shrink && is_read && self.partitions.in_force().is_none() {
+            self.raise_no_space();
+        }
+        false
+    }
+
     /// Proposes the NOSPACE alarm for all adapters, unless the alarm is already active.
     pub fn raise_no_space(&self) {
         let member = self.member_id.get().copied().unwrap_or_default();

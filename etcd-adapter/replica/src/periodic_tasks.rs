@@ -26,6 +26,8 @@ const COMPACTION_TICK: Duration = Duration::from_secs(1);
 const LEVEL_TICK: Duration = Duration::from_secs(1);
 /// Time between two checks whether the NOSPACE alarm can be disarmed.
 const DISARM_TICK: Duration = Duration::from_secs(1);
+/// Time between two comparisons of the data's size with a member's quota.
+const QUOTA_TICK: Duration = Duration::from_secs(1);
 /// Time between two checks whether the journal answers.
 const JOURNAL_TICK: Duration = Duration::from_secs(1);
 /// Time between two measurements of the store's free disk space.
@@ -103,6 +105,23 @@ pub async fn raise_level(replica: Arc<Replica>) {
         if let Some(level) = due.filter(|level| *level > in_force && replica.leads()) {
             tracing::info!(level, "raising the feature level, because all adapters have supported it for a day");
             replica.proposer.submit(Command::RaiseLevel { level });
+        }
+    }
+}
+
+/// Raises the NOSPACE alarm when writes through other members take the data beyond this member's quota, as etcd does.
+/// Plain adapters do not, because one that is added with the default quota would stop the writes of all others.
+pub async fn watch_quota(replica: Arc<Replica>) {
+    let (Some(_), Some(quota)) = (replica.config.node, replica.config.limits.quota_bytes) else { return };
+    let mut before = replica.view.logical_bytes();
+    loop {
+        tokio::time::sleep(QUOTA_TICK).await;
+        let bytes = replica.view.logical_bytes();
+        // Only growth counts, so that a disarmed alarm stays off until the next write.
+        let has_grown = std::mem::replace(&mut before, bytes) < bytes;
+        // Catch up first, because a compaction may have followed the entries that this member has applied so far.
+        if has_grown && bytes >= quota && replica.reads.confirm().await.is_ok() {
+            replica.enforce_quota(0);
         }
     }
 }

@@ -26,7 +26,7 @@ use super::nodes::Nodes;
 use super::partitions::{Defaults, Partitions, Refresh};
 use super::periodic_tasks::{
     auto_compact, auto_disarm, flush_without_journal, raise_level, run_lease_clock, trim_applied, watch_journal,
-    watch_store_space,
+    watch_quota, watch_store_space,
 };
 use super::proposal::{Proposals, SelfDescription};
 use super::view::View;
@@ -347,6 +347,7 @@ impl Background {
         self.tasks.until_stop(run_lease_clock(replica.clone()));
         self.tasks.until_stop(auto_compact(replica.clone()));
         self.tasks.until_stop(raise_level(replica.clone()));
+        self.tasks.until_stop(watch_quota(replica.clone()));
         self.tasks.until_stop(auto_disarm(replica.clone()));
         self.tasks.until_stop(watch_journal(replica.clone()));
         self.tasks.until_stop(watch_store_space(replica.clone()));
