@@ -188,6 +188,8 @@ impl Shared {
             self.metrics.request(kind, outcome.is_ok(), began.elapsed(), &key);
         }
         outcome.map_err(|failed| match failed {
+            // As in etcd, where a renewal waits for a leader instead of being proposed.
+            ProposeError::Timeout if is_renewal && !self.replica.has_leader() => self.no_leader(),
             ProposeError::Timeout => status::TIMEOUT.into(),
             ProposeError::OutOfSpace => status::NO_SPACE.into(),
             ProposeError::TooLarge => status::REQUEST_TOO_LARGE.into(),

@@ -224,7 +224,7 @@ async fn w_19_streams_that_require_a_leader_end_without_one() {
     request.metadata_mut().insert("hasleader", "true".parse().unwrap());
     let mut observing = ElectionClient::new(channel.clone()).observe(request).await.unwrap().into_inner();
     // Also open a stream that does not require a leader.
-    let (mut request, _leaderless) = requiring_a_leader::<LeaseKeepAliveRequest>(Vec::new());
+    let (mut request, renewals) = requiring_a_leader::<LeaseKeepAliveRequest>(Vec::new());
     request.metadata_mut().remove("hasleader");
     let mut leaderless = lease.lease_keep_alive(request).await.unwrap().into_inner();
 
@@ -240,6 +240,8 @@ async fn w_19_streams_that_require_a_leader_end_without_one() {
     let (request, _late) = requiring_a_leader::<LeaseKeepAliveRequest>(Vec::new());
     no_leader(lease.lease_keep_alive(request).await.unwrap_err());
     assert!(tokio::time::timeout(Duration::from_millis(50), leaderless.message()).await.is_err(), "must stay open");
+    renewals.send(LeaseKeepAliveRequest { id: 7 }).await.unwrap();
+    no_leader(leaderless.message().await.unwrap_err());
 }
 
 /// The standby adapter is ahead of the adapter to which its forwarded clients return.
