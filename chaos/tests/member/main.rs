@@ -8,6 +8,7 @@
 mod changes;
 mod directory;
 mod grow;
+mod installers;
 mod new;
 mod operator;
 mod stock;
