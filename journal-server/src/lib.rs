@@ -7,7 +7,7 @@
 //!
 //! [`identity`] stores the ids of a node and its cluster. [`process`] holds the process-wide parts: disk, health
 //! checks, metrics and fatal errors. [`view`] builds the cluster status that operators see.
-//! [`salvage`] copies the journals of a stopped node into another cluster.
+//! [`salvage`] copies the journals of a stopped node into another cluster. [`tool`] is the program `journal`.
 //!
 //! [`config`] reads the settings once, and [`reload`] reads certificates and access rules whenever they change.
 //! [`refusal`] has the refusals that several modules return.
@@ -26,4 +26,5 @@ pub mod reload;
 pub mod salvage;
 pub mod server;
 pub mod state;
+pub mod tool;
 pub mod view;

@@ -17,8 +17,8 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
+use crate::api::caller::Caller;
 use anyhow::{Context, bail, ensure};
-use journal_server::api::caller::Caller;
 use journal_service::values::duration;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
@@ -27,8 +27,8 @@ use rcgen::{
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, ServerName};
 
-use crate::exit::Usage;
-use crate::format::{Table, time};
+use crate::tool::exit::Usage;
+use crate::tool::format::{Table, time};
 
 const AUTHORITY: &str = "authority";
 /// The folder for the adapters' client port. It has its own authority, and a folder for each certificate.
@@ -45,7 +45,7 @@ const AUTHORITY_LIFETIME: Duration = Duration::from_secs(3650 * 86_400);
 const CLOCK_SKEW: Duration = Duration::from_secs(3600);
 /// The longest name of a node or adapter, in characters, because a common name has at most 64.
 const NAME_MAX: usize = 48;
-const RULES: &str = include_str!("../../../deploy/rules.toml");
+const RULES: &str = include_str!("../../deploy/rules.toml");
 
 #[derive(clap::Args)]
 #[command(after_help = "\

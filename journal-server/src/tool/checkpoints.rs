@@ -2,8 +2,8 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use crate::format::{Table, age, bytes, count};
-use journal_server::view::Journal;
+use crate::tool::format::{Table, age, bytes, count};
+use crate::view::Journal;
 
 /// A table of the checkpoints of all journals, followed by what each journal's next trim waits for. Empty if there are
 /// no checkpoints.
@@ -39,7 +39,7 @@ fn lines_at(journals: &[Journal], now_ms: u64) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use journal_server::view::Checkpoint;
+    use crate::view::Checkpoint;
     use proto::journal as wire;
 
     use super::*;

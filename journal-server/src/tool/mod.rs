@@ -1,7 +1,7 @@
-//! `journal`: the operator's command line tool.
+//! `journal`: the operator's command line tool. It is in the library, because the program `etcd` runs it too.
 //!
 //! One file per command. Results go to standard output, progress and errors to standard error; the exit codes
-//! of [`exit`] are for scripts.
+//! of `exit` are for scripts.
 
 mod append;
 mod bench;
@@ -24,15 +24,13 @@ mod transfer;
 mod trim;
 mod verify;
 
+use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use journal_service::command_line::{RELEASE, completions, print_completions};
 
 use connect::Connection;
-
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 #[derive(Parser)]
 #[command(
@@ -99,8 +97,9 @@ fn command() -> clap::Command {
     Cli::command().subcommand(completions("journal"))
 }
 
-fn main() -> ExitCode {
-    let matches = command().get_matches();
+/// Runs a command line, which begins with the program's name.
+pub fn main(args: Vec<OsString>) -> ExitCode {
+    let matches = command().get_matches_from(args);
     if print_completions(command, &matches) {
         return ExitCode::SUCCESS;
     }

@@ -4,7 +4,7 @@ use std::io::{IsTerminal, Write};
 
 use anyhow::bail;
 
-use crate::exit::Usage;
+use crate::tool::exit::Usage;
 
 /// Prints what is about to happen, and succeeds only if the user types `name`. Without a terminal, returns an error
 /// that asks for `--yes`.

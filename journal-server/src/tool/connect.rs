@@ -12,7 +12,7 @@ use journal_client::{Admin, Cluster, RemoteJournal, Settings, TailFrom, TcpConne
 use journal_service::values::duration;
 use proto::JournalName;
 
-use crate::exit::Usage;
+use crate::tool::exit::Usage;
 
 /// The default address of a node on this machine.
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:7400";

@@ -4,7 +4,7 @@ use anyhow::Context;
 use journal_client::{Journal, ReadJournal};
 use proto::{JournalName, Position};
 
-use crate::connect::Connection;
+use crate::tool::connect::Connection;
 
 #[derive(clap::Args)]
 #[command(after_help = "\

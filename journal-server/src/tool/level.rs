@@ -1,6 +1,6 @@
 //! `journal raise-level`: raises the nodes' feature level without the day's wait.
 
-use crate::connect::Connection;
+use crate::tool::connect::Connection;
 
 #[derive(clap::Args)]
 #[command(after_help = "\

@@ -5,12 +5,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
+use crate::salvage::salvage;
 use journal_log::disk::real::RealFs;
-use journal_server::salvage::salvage;
 use proto::JournalName;
 
-use crate::connect::Connection;
-use crate::data_dir::DataDir;
+use crate::tool::connect::Connection;
+use crate::tool::data_dir::DataDir;
 
 #[derive(clap::Args)]
 #[command(after_help = "\

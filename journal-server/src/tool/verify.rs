@@ -11,9 +11,9 @@ use journal_log::disk::real::RealFs;
 use journal_log::inspect::verify::{self, Verification};
 use serde_json::json;
 
-use crate::data_dir::{DataDir, GroupDir, name};
-use crate::exit::Damage;
-use crate::format::{bytes, count, plural};
+use crate::tool::data_dir::{DataDir, GroupDir, name};
+use crate::tool::exit::Damage;
+use crate::tool::format::{bytes, count, plural};
 
 #[derive(clap::Args)]
 #[command(after_help = "\

@@ -5,10 +5,10 @@ use clap::ArgGroup;
 use journal_client::Error;
 use proto::JournalId;
 
-use crate::connect::Connection;
-use crate::exit::Usage;
-use crate::members::find;
-use journal_server::view::View;
+use crate::tool::connect::Connection;
+use crate::tool::exit::Usage;
+use crate::tool::members::find;
+use crate::view::View;
 
 #[derive(clap::Args)]
 #[command(

@@ -2,13 +2,13 @@
 
 use std::path::{Path, PathBuf};
 
+use crate::identity::{DirLock, NodeFile};
 use anyhow::Context;
 use journal_log::Ids;
 use journal_log::disk::Fs;
 use journal_log::disk::real::RealFs;
-use journal_server::identity::{DirLock, NodeFile};
 
-use crate::exit::Usage;
+use crate::tool::exit::Usage;
 
 /// An open data directory, locked against other processes.
 pub struct DataDir {

@@ -12,9 +12,9 @@ use journal_log::inspect::verify::Verification;
 use journal_log::{self, Error, Opened, Options};
 use serde_json::json;
 
-use crate::data_dir::{DataDir, GroupDir, name};
-use crate::exit::{Damage, Usage};
-use crate::verify::{Progress, START_IS_ENOUGH, check, entries};
+use crate::tool::data_dir::{DataDir, GroupDir, name};
+use crate::tool::exit::{Damage, Usage};
+use crate::tool::verify::{Progress, START_IS_ENOUGH, check, entries};
 
 /// The file that records accepted losses, one JSON object per line.
 const RECORD: &str = "accepted-losses.jsonl";

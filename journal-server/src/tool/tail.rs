@@ -8,9 +8,9 @@ use futures::StreamExt;
 use journal_client::{Error, Journal, ReadJournal, Reason, Tail, TailEntry, TailError, TailFrom};
 use proto::{JournalName, Position};
 
-use crate::connect::Connection;
-use crate::exit::Damage;
-use crate::format::time;
+use crate::tool::connect::Connection;
+use crate::tool::exit::Damage;
+use crate::tool::format::time;
 
 #[derive(clap::Args)]
 #[command(

@@ -2,16 +2,16 @@
 
 use std::io::Write;
 
+use crate::view::{Journal, JournalState, View};
 use anyhow::{Context, bail};
 use clap::ValueEnum;
 use journal_client::{JournalInfo, Stage, TrimPolicy};
-use journal_server::view::{Journal, JournalState, View};
 use journal_service::values::size;
 use proto::JournalName;
 
-use crate::confirm::confirm;
-use crate::connect::Connection;
-use crate::format::{Table, bytes, generation};
+use crate::tool::confirm::confirm;
+use crate::tool::connect::Connection;
+use crate::tool::format::{Table, bytes, generation};
 
 #[derive(clap::Args)]
 #[command(after_help = "\

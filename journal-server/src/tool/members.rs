@@ -12,11 +12,11 @@ use journal_service::values::duration;
 use proto::NodeId;
 use tokio::time::{Instant, sleep};
 
-use crate::confirm::confirm;
-use crate::connect::Connection;
-use crate::exit::Usage;
-use crate::format::Table;
-use journal_server::view::View;
+use crate::tool::confirm::confirm;
+use crate::tool::connect::Connection;
+use crate::tool::exit::Usage;
+use crate::tool::format::Table;
+use crate::view::View;
 
 #[derive(Subcommand)]
 #[command(after_help = "\

@@ -9,8 +9,8 @@ use journal_log::inspect::dump::{self, EntryLine, Line};
 use journal_log::{FrameHeader, LogId, Stamp, Vote};
 use serde_json::json;
 
-use crate::exit::Usage;
-use crate::format::time;
+use crate::tool::exit::Usage;
+use crate::tool::format::time;
 
 #[derive(clap::Args)]
 #[command(after_help = "\

@@ -16,7 +16,7 @@ use journal_service::values::duration;
 use proto::{JournalName, Position};
 use tokio::time::{Instant, sleep};
 
-use crate::connect::Connection;
+use crate::tool::connect::Connection;
 
 #[derive(clap::Args)]
 #[command(after_help = "\

@@ -5,10 +5,10 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::bail;
 
-use crate::checkpoints;
-use crate::connect::Connection;
-use crate::format::{Table, age, bytes, count, generation, millis, plural};
-use journal_server::view::{Journal, Node, View};
+use crate::tool::checkpoints;
+use crate::tool::connect::Connection;
+use crate::tool::format::{Table, age, bytes, count, generation, millis, plural};
+use crate::view::{Journal, Node, View};
 
 /// How long a step of automatic exchange is shown. A week leaves time to look at its ticket.
 const STEP_SHOWN: Duration = Duration::from_secs(7 * 86_400);
@@ -193,7 +193,7 @@ fn members(journal: &Journal) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use journal_server::view::Peer;
+    use crate::view::Peer;
 
     #[test]
     fn the_slowest_follower_is_named() {

@@ -1,0 +1,8 @@
+//! `journal`: the operator's command line tool.
+
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
+fn main() -> std::process::ExitCode {
+    journal_server::tool::main(std::env::args_os().collect())
+}
