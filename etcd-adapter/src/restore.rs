@@ -9,13 +9,13 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use etcd_recovery::archive::store::Archive;
-use etcd_recovery::restore::{self, env, read_furthest, read_store};
+use etcd_recovery::restore::{self, env, members_to_keep, read_furthest, read_store};
 use etcd_recovery::transfer::{Content, Destination, Line, unless_stopped};
 use etcd_recovery::work::WorkDir;
 use etcd_replica::boot::{is_data_directory, read_stopped};
 use etcd_replica::config::LoadError;
 use etcd_replica::failover::served;
-use journal_client::FillingKind;
+use journal_client::{Description, FillingKind};
 
 use crate::archive::{JOURNAL_PREFIX, When, connect, open};
 use crate::flags::{JournalFlags, Work};
@@ -62,11 +62,14 @@ pub struct Args {
     /// Write an etcd snapshot to this file, instead of creating the journal that --journal names
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
+    /// For members of the program `etcd`: the client URL of one member, which is asked for the ids that they keep
+    #[arg(long, value_name = "URL", default_value = "127.0.0.1:2379")]
+    endpoint: String,
     #[command(flatten)]
     work: Work,
     #[command(flatten)]
     journal: JournalFlags,
-    #[command(flatten, next_help_heading = "If the source is running adapters")]
+    #[command(flatten, next_help_heading = "To reach running adapters")]
     access: Access,
 }
 
@@ -101,16 +104,28 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
     }
     let journal = args.journal.journal()?;
     let (name, filling) = (&journal.name, if args.replace { FillingKind::Replacement } else { FillingKind::Copy });
-    let destination = Destination::new(connect(&journal)?, name.clone(), filling);
+    let cluster = connect(&journal)?;
+    let destination = Destination::new(cluster.clone(), name.clone(), filling);
+    let members = async |replaced: Option<&Description>| match replaced {
+        Some(replaced) => members_to_keep(&cluster, replaced, args.access.dialer(&args.endpoint)?, &print).await,
+        None => Ok(Vec::new()),
+    };
     // A dry run reads the source first, so that an operator can compare sources before the new nodes run.
     if args.dry_run {
         let (_work, content) = read.await?;
         let replaced = destination.check().await?;
         destination.check_name(&content).await?;
+        members(replaced.as_ref()).await?;
         destination.report_loss(&content, replaced.as_ref(), &mut print).await;
         println!("{DRY_RUN}");
         return Ok(());
     }
+    let read = async {
+        let members = members(destination.check().await?.as_ref()).await?;
+        let (work, mut content) = read.await?;
+        content.members = members;
+        Ok((work, content))
+    };
     let (content, published) = restore::run(&destination, read, import::publish, &print).await?;
     if args.replace && content.source.is_none() && published.closed.is_none() {
         println!(

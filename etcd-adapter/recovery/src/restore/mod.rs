@@ -5,6 +5,7 @@
 //! from the caller, because the simulation runs this module too.
 
 mod adapters;
+mod members;
 mod past;
 
 use std::path::Path;
@@ -17,6 +18,7 @@ use etcd_replica::env::Env;
 use journal_client::{Description, Published, ReadJournal};
 
 pub use self::adapters::{read_furthest, read_store};
+pub use self::members::members_to_keep;
 pub use self::past::Past;
 use crate::archive::moment::{Moment, time};
 use crate::archive::store::{Archive, Contents, JournalRecord, Timeline};

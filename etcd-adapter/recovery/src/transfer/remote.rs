@@ -6,11 +6,13 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use etcd_replica::summary::{SUMMARY_METADATA, Summary};
+use etcd_state::mvcc::Member;
 use journal_client::Connector;
 use journal_client::transport::{Channel, ChannelOptions};
 use proto::etcd::auth_client::AuthClient;
+use proto::etcd::cluster_client::ClusterClient;
 use proto::etcd::maintenance_client::MaintenanceClient;
-use proto::etcd::{AuthenticateRequest, SnapshotRequest};
+use proto::etcd::{AuthenticateRequest, MemberListRequest, SnapshotRequest};
 use tokio::time::timeout;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Code, Request, Response, Status};
@@ -72,6 +74,24 @@ impl Dialer {
         let mut messages = call(MaintenanceClient::new(channel).snapshot(request)).await?;
         let message = messages.message().await.map_err(explain)?.context("its answer is empty")?;
         serde_json::from_slice(&message.blob).context("it is no adapter of this release")
+    }
+
+    /// The id of an adapter's cluster, and the members as that adapter knows them.
+    pub async fn members(&self, address: &str) -> anyhow::Result<(u64, Vec<Member>)> {
+        let channel = self.channel(address)?;
+        // Not linearizable, because the journal is closed if a restore is run again.
+        let list = MemberListRequest { linearizable: false };
+        let request = request(list, &log_in(channel.clone(), self.user.as_deref()).await?);
+        let list = call(ClusterClient::new(channel).member_list(request)).await?;
+        let member = |it: proto::etcd::Member| Member {
+            id: it.id,
+            name: it.name,
+            peer_urls: it.peer_ur_ls,
+            client_urls: it.client_ur_ls,
+            learner: it.is_learner,
+            ..Member::default()
+        };
+        Ok((list.header.unwrap_or_default().cluster_id, list.members.into_iter().map(member).collect()))
     }
 
     /// Writes an adapter's snapshot to `file`. `progress` gets the bytes received, and the bytes in all.
