@@ -1,7 +1,6 @@
 //! `etcd-adapter archive`: archives the journal that a cluster's adapters use, and reads the archive.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -11,22 +10,17 @@ use etcd_recovery::archive::copy::Copier;
 use etcd_recovery::archive::moment::{Moment, time};
 use etcd_recovery::archive::store::Archive;
 use etcd_recovery::metrics;
-use etcd_recovery::rehearsal::verify;
-use etcd_recovery::restore::{Past, choose, env, ephemeral};
+use etcd_recovery::rehearsal::verify_repeatedly;
+use etcd_recovery::restore::{Past, env, ephemeral};
 use etcd_recovery::transfer::{unless_stopped, until_stopped};
 use etcd_replica::config::Journal as JournalConfig;
 use etcd_server::adapter::Adapter;
 use journal_client::{Cluster, Journal, Settings, TcpConnector};
 use journal_service::values::duration;
-use tokio::time::{sleep, timeout};
 
 use crate::flags::{JournalFlags, Work};
 use crate::rebuild;
 
-/// Before the first trial restore, the archiver lists the archive repeatedly, until the archive holds enough for a
-/// restore. This is the shortest time between two such listings. The limit exists because object stores charge for each
-/// request.
-const LIST_EVERY_MIN: Duration = Duration::from_secs(1);
 /// How long a command waits for a leader. It is longer than an adapter's wait, because one slow election must not fail
 /// a long restore, nor be reported as a lost majority.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
@@ -170,50 +164,10 @@ async fn archive(run: Run) -> anyhow::Result<()> {
     let rebuilder = rebuild.rebuilder(&journal, Some(archive.clone()), work.clone(), true)?;
     let copier =
         Copier { every, checkpoint_every, keep, ..Copier::new(cluster, journal.name.clone(), archive.clone()) };
-    let (name, metrics) = (journal.name.as_str(), &copier.metrics);
-    let verifying = async {
-        if verify_every.is_zero() {
-            return;
-        }
-        loop {
-            // Run the first trial as soon as the archive can be restored, because an archiver that is restarted often
-            // may never run for a whole `verify_every`. Later trials wait too, because a new timeline may have just
-            // begun. If the wait times out, run the trial anyway: it fails, and logs why nothing can be restored.
-            let _ = timeout(verify_every, until_restorable(&archive, name, every)).await;
-            let verified = async {
-                let (timeline, _) = choose(&archive, Some(name), Moment::Newest).await?;
-                let work = work.begin()?;
-                verify(&archive, timeline, &env(work.path())).await
-            };
-            match verified.await {
-                Ok((base, end)) => {
-                    metrics.last_verified.store(metrics::now_ms() / 1000, Ordering::Relaxed);
-                    tracing::info!(%base, %end, "the archive restores the right state");
-                }
-                Err(error) => {
-                    metrics.verify_failures.fetch_add(1, Ordering::Relaxed);
-                    tracing::error!("a trial restore of the archive failed: {error:#}");
-                }
-            }
-            sleep(verify_every).await;
-        }
-    };
+    let (verifying, metrics) = (verify_repeatedly(&copier, verify_every, || work.begin()), &copier.metrics);
     let others = async { tokio::join!(verifying, rebuilder.watch(metrics), metrics::serve(listener, metrics.clone())) };
     copier.run(until_stopped(others)).await??;
     Ok(())
-}
-
-/// Waits until the archive can be replayed up to its end. `every` is the interval at which the copier writes to the
-/// archive, so checking more often would find nothing new.
-async fn until_restorable(archive: &Archive, name: &str, every: Duration) {
-    loop {
-        sleep(every.max(LIST_EVERY_MIN)).await;
-        if let Ok((_, contents)) = choose(archive, Some(name), Moment::Newest).await
-            && contents.end().is_some_and(|end| contents.bases_before(end).next().is_some())
-        {
-            return;
-        }
-    }
 }
 
 /// Opens an archive or a running journal. `journal` says how to reach the latter.

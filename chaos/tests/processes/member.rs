@@ -1,7 +1,11 @@
 //! The program `etcd` as a single server.
 
-use local_cluster::Deployment;
-use local_cluster::members::{Engine, Program};
+use std::process::Command;
+
+use local_cluster::members::{Engine, Member, Program};
+use local_cluster::{Deployment, run};
+use proto::etcd::cluster_client::ClusterClient;
+use proto::etcd::{MemberAddRequest, MemberListRequest};
 
 /// Only the supervisor is killed, so its children must end with it, or they would keep the ports and the directory.
 #[tokio::test]
@@ -19,15 +23,65 @@ async fn a_killed_member_keeps_its_writes_and_its_guard_file() {
     assert!(member.stop().await.unwrap().unwrap().success());
 }
 
-/// A member's machine has no file named `etcd-adapter`.
+/// A member's machine has no file named `etcd-adapter` or `journal`.
+fn etcd(member: &Member, line: &str) -> Result<String, String> {
+    let mut etcd = Command::new(member.bin().join("etcd"));
+    etcd.args(line.split(' ')).current_dir(member.home()).env_clear();
+    run(etcd.env("JOURNAL_ENDPOINTS", member.peer_endpoint().to_string()).env("JOURNAL_TIMEOUT", "60s"))
+}
+
+async fn ids(member: &Member) -> Vec<u64> {
+    let mut ids = Vec::new();
+    let lists = async || {
+        let list = ClusterClient::new(member.channel()).member_list(MemberListRequest { linearizable: true }).await;
+        list.map(|list| ids.extend(list.into_inner().members.iter().map(|member| member.id))).is_ok()
+    };
+    member.wait_until("listing the members", lists).await.unwrap();
+    ids
+}
+
+/// The restore may be the remedy for adapters that do not answer, so it must not depend on them.
 #[tokio::test]
-async fn the_program_etcd_runs_the_subcommands() {
+async fn a_restore_refuses_a_learner_and_needs_no_member_list() {
     let members = Deployment::members(1).start().await.unwrap();
+    let (member, writer) = (&members[0], members.record());
+    let written = writer.check(&members).await.unwrap();
+    let restore = |url: &str| etcd(member, &format!("restore --from journal:kubernetes --replace --endpoint {url}"));
+
+    let add = MemberAddRequest { peer_ur_ls: vec!["http://127.0.0.1:1".into()], is_learner: true };
+    ClusterClient::new(member.channel()).member_add(add).await.unwrap();
+    let refused = restore(&member.client_url()).unwrap_err();
+    assert!(refused.contains("is a learner: promote or remove it first"), "{refused}");
+    assert!(!etcd(member, "journal list").unwrap().contains("closed"));
+
+    let printed = restore(&members.free_address().to_string()).unwrap();
+    assert!(printed.contains("The members get new ids"), "{printed}");
+    assert!(etcd(member, "journal list").unwrap().contains("kubernetes.closed-"));
+    written.check(member).await.unwrap();
+    assert_eq!(ids(member).await.len(), 1);
+}
+
+/// In a container, a directory that the archiver made would vanish with the container.
+#[tokio::test]
+async fn a_missing_archive_directory_stops_only_the_archiver() {
+    let members = Deployment::members(1)
+        .variable("ETCD_ARCHIVE", "backup")
+        .variable("ETCD_ARCHIVE_EVERY", "1s")
+        .start()
+        .await
+        .unwrap();
     let member = &members[0];
-    let mut etcd = std::process::Command::new(member.bin().join("etcd"));
-    etcd.args(["partitions", "table", "--endpoints", &member.client_url()]).env_remove("ETCDCTL_USER");
-    let output = etcd.output().unwrap();
-    assert!(output.status.success(), "{output:?}");
+    member.wait_log("backup is no directory").await.unwrap();
+    members.record().check(&members).await.unwrap();
+    assert!(!member.home().join("backup").exists());
+
+    std::fs::create_dir(member.home().join("backup")).unwrap();
+    let answers = async || member.page("/metrics/archive").await.is_ok_and(|page| page.status == 200);
+    member.wait_until("serving the archiver's metrics", answers).await.unwrap();
+    let has_begun = async || etcd(member, "archive list --from backup").unwrap().contains("kubernetes");
+    member.wait_until("archiving", has_begun).await.unwrap();
+    assert!(member.stop().await.unwrap().unwrap().success());
+    assert!(!member.log_text().contains("and is killed"), "{}", member.log_end());
 }
 
 /// As `kubeadm reset` leaves it. An adapter dies of its missing files sooner or later.

@@ -15,7 +15,7 @@ use anyhow::{Context, ensure};
 use async_trait::async_trait;
 use etcd_replica::apply::Fatal;
 use etcd_replica::config::request_bytes_max;
-use etcd_replica::env::{Env as AdapterEnv, OwnCluster};
+use etcd_replica::env::Env as AdapterEnv;
 use etcd_replica::process::store_space;
 use etcd_server::front::passed;
 use etcd_server::program;
@@ -25,6 +25,7 @@ use journal_log::disk::real::RealFs;
 use journal_server::config::{Config, ENTRY_BYTES_CEILING, InitialCluster, SpaceThreshold, Start};
 use journal_server::process::env::{BoxedIo, Env, Listener, Net};
 use journal_server::process::fatal::{self, ExitReason, Failure, FatalError};
+use journal_server::process::metrics::{handle, render};
 use journal_server::server::Server;
 use rustix::process::{Signal, set_parent_process_death_signal};
 use tokio::signal::unix::{SignalKind, signal};
@@ -32,9 +33,9 @@ use tokio::sync::mpsc;
 
 use super::children::{AdapterPlan, Assignment, Role, STOP};
 use super::directory::{Directory, NodePlan, create_dir};
-use super::peers::{Nodes, Peers, TLS};
+use super::peers::{METRICS, Nodes, Peers, TLS, own_cluster};
 use super::settings::Settings;
-use super::switch;
+use super::{archiver, metrics, switch};
 
 /// Admitted connections that may wait for the node.
 const WAITING_MAX: usize = 64;
@@ -72,6 +73,7 @@ pub fn main(assignment: &str) -> ExitCode {
     let name = match role {
         Role::Node(_) => "etcd-node",
         Role::Adapter(_) => "etcd-adapter",
+        Role::Archiver(_) => "etcd-archiver",
         Role::Job(_) => "etcd-switch",
     };
     let _ = std::fs::write("/proc/self/comm", name);
@@ -81,35 +83,55 @@ pub fn main(assignment: &str) -> ExitCode {
     match role {
         Role::Node(plan) => program::run(log, true, run_node(settings, plan, supervisor), code_of_node),
         Role::Adapter(plan) => program::run(log, true, run_adapter(settings, plan), code_of_adapter),
+        Role::Archiver(nodes) => program::run(log, true, run_archiver(settings, nodes, supervisor), code_of_archiver),
         Role::Job(order) => program::run(log, true, run_job(settings, order, supervisor), |_| ExitCode::FAILURE),
     }
 }
 
 async fn run_adapter(settings: Settings, plan: AdapterPlan) -> anyhow::Result<()> {
     let (own, _) = passed::receive(io::stdin()).context("the supervisor is gone")?;
+    let (archiver, _) = passed::receive(io::stdin()).context("the supervisor is gone")?;
     let (peers, directory) = (Peers::new(&settings)?, Directory::of(&settings));
     // `kubeadm reset` empties the directory of a member that still runs, and the next `join` needs it to stay empty.
     ensure!(directory.member.exists(), Emptied);
-    let nodes = Nodes { peers, own, address: settings.address.clone(), directory: directory.clone() };
-    // A member that was forced into a cluster of its own offers a replacement of the journal at an address that the
-    // others know. They must not follow it, because they may still be a majority, with writes that it lacks.
-    let own_cluster: OwnCluster = Arc::new(move || Some(directory.node_file().ok()??.cluster?.id.to_string()));
-    let own_cluster = settings.journal_endpoints.is_empty().then_some(own_cluster);
-    let env = AdapterEnv { connector: Some(Arc::new(nodes)), own_cluster, ..Default::default() };
+    let mut other_metrics = BTreeMap::from([(metrics::NODE_PATH, metrics::reader(own.try_clone()?))]);
+    if settings.archive.is_some() {
+        other_metrics.insert(metrics::ARCHIVER_PATH, metrics::reader(archiver));
+    }
+    let nodes = Arc::new(Nodes { peers, own, address: settings.address.clone(), directory });
+    let own_cluster = own_cluster(&settings);
+    let env = AdapterEnv { connector: Some(nodes), own_cluster, other_metrics, ..Default::default() };
     adapter_process::run(plan.config(&settings), env).await
 }
 
-async fn run_job(settings: Settings, order: serde_json::Value, supervisor: u32) -> anyhow::Result<()> {
+/// Lets the kernel kill this process when the supervisor dies.
+fn end_with(supervisor: u32) -> anyhow::Result<()> {
     set_parent_process_death_signal(Some(Signal::KILL))?;
     ensure!(std::os::unix::process::parent_id() == supervisor, "the supervisor is gone");
-    // If memory runs out, the kernel should end this process, and not the engine or the node.
+    Ok(())
+}
+
+/// If memory runs out, the kernel should end this process, and not the engine or the node.
+fn end_first_without_memory() {
     let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
+}
+
+async fn run_archiver(settings: Settings, nodes: Vec<String>, supervisor: u32) -> anyhow::Result<()> {
+    end_with(supervisor)?;
+    end_first_without_memory();
+    // Handlers that are never read make this process ignore the signals.
+    let _signals = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?, signal(SignalKind::hangup())?];
+    archiver::work(settings, nodes, signal(SignalKind::from_raw(STOP.as_raw()))?).await
+}
+
+async fn run_job(settings: Settings, order: serde_json::Value, supervisor: u32) -> anyhow::Result<()> {
+    end_with(supervisor)?;
+    end_first_without_memory();
     switch::work(serde_json::from_value(order)?, &settings).await
 }
 
 async fn run_node(settings: Settings, plan: NodePlan, supervisor: u32) -> anyhow::Result<()> {
-    set_parent_process_death_signal(Some(Signal::KILL))?;
-    ensure!(std::os::unix::process::parent_id() == supervisor, "the supervisor is gone");
+    end_with(supervisor)?;
     // Handlers that are never read make this process ignore the signals.
     let _signals = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?, signal(SignalKind::hangup())?];
     let mut stop = signal(SignalKind::from_raw(STOP.as_raw()))?;
@@ -136,6 +158,11 @@ fn code_of_adapter(error: &anyhow::Error) -> ExitCode {
     let code = program::code_of(error);
     let code = if error.is::<Emptied>() { ExitCode::from(supervisor::FOR_GOOD) } else { code };
     if matches!(error.downcast_ref(), Some(Fatal::Removed)) { ExitCode::from(supervisor::REMOVED) } else { code }
+}
+
+fn code_of_archiver(error: &anyhow::Error) -> ExitCode {
+    tracing::error!("the archiver exits with an error: {error:#}");
+    ExitCode::FAILURE
 }
 
 fn code_of_node(error: &anyhow::Error) -> ExitCode {
@@ -205,6 +232,10 @@ async fn admit(queue: passed::Receiver, peers: Arc<Peers>, admitted: mpsc::Sende
             tokio::time::sleep(PAUSE).await;
             continue;
         };
+        if tag == METRICS {
+            metrics::answer(stream, render(&handle()));
+            continue;
+        }
         let (peers, admitted) = (peers.clone(), admitted.clone());
         tokio::spawn(async move {
             let address = SocketAddr::new(stream.address().unwrap_or(Ipv4Addr::LOCALHOST.into()), 0);

@@ -1,4 +1,4 @@
-//! The two children of a member that runs on the journal: how they are started, and the handles that the supervisor
+//! The node and the adapter of a member on the journal: how they are started, and the handles that the supervisor
 //! keeps. They are processes and not threads, because a node exits when its disk hangs, and an adapter is killed when it
 //! is stuck, and each must leave the other running.
 //!
@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use proto::{NodeId, Trouble};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
-use tokio::process::Command;
+use tokio::process::{Child, Command};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -30,10 +30,10 @@ use super::settings::{Given, Settings};
 
 /// The variable in which a child gets its [`Assignment`], as JSON.
 pub const ASSIGNMENT: &str = "MEMBER_CHILD";
-/// The signal that stops the node.
+/// The signal that stops the node or the archiver.
 pub const STOP: Signal = Signal::USR1;
 
-/// How long the node may take to stop before it is killed. This is longer than the node's own limit.
+/// How long the node or the archiver may take to stop before it is killed. This is longer than the node's own limit.
 const STOP_MAX: Duration = Duration::from_secs(12);
 /// Bounds of the backoff between two starts of the node. A node that ran for the upper bound counts as having started.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
@@ -57,6 +57,8 @@ pub struct Assignment {
 pub enum Role {
     Node(NodePlan),
     Adapter(AdapterPlan),
+    /// With the addresses of nodes.
+    Archiver(Vec<String>),
     /// A step of a switch.
     Job(serde_json::Value),
 }
@@ -109,9 +111,9 @@ struct Running {
     _task: AbortOnDropHandle<()>,
 }
 
-/// What the handles of both children have in common.
+/// What the handles of all children have in common.
 #[derive(Default)]
-struct Handle {
+pub struct Handle {
     running: Mutex<Option<Running>>,
     /// Why the task has given up.
     failure: watch::Sender<Option<String>>,
@@ -119,7 +121,7 @@ struct Handle {
 
 impl Handle {
     /// Starts the task, unless it runs. `task` gets the queue on which the request to stop arrives.
-    fn start<F>(&self, task: impl FnOnce(mpsc::Receiver<()>) -> F)
+    pub fn start<F>(&self, task: impl FnOnce(mpsc::Receiver<()>) -> F)
     where
         F: Future<Output = anyhow::Result<()>> + Send + 'static,
     {
@@ -137,7 +139,7 @@ impl Handle {
         *running = Some(Running { stop, ended, _task: AbortOnDropHandle::new(task) });
     }
 
-    async fn stop(&self) {
+    pub async fn stop(&self) {
         let running = self.running.lock().as_ref().map(|running| (running.stop.clone(), running.ended.clone()));
         if let Some((stop, ended)) = running {
             // An error means that the task has ended, or has a request already.
@@ -221,7 +223,15 @@ async fn run_node(
     stops: &mut mpsc::Receiver<()>,
 ) -> io::Result<Option<ExitStatus>> {
     command.arg("node").env("_RJEM_MALLOC_CONF", NODE_ALLOCATOR).stdin(Stdio::from(ports.of_node.try_clone()?));
-    let mut process = command.spawn()?;
+    wait_or_stop("node", command.spawn()?, stops).await
+}
+
+/// Waits for the end of a process, or stops it on request. Returns `None` in that case.
+pub async fn wait_or_stop(
+    name: &str,
+    mut process: Child,
+    stops: &mut mpsc::Receiver<()>,
+) -> io::Result<Option<ExitStatus>> {
     tokio::select! {
         biased;
         _ = stops.recv() => {}
@@ -232,7 +242,7 @@ async fn run_node(
         let _ = kill_process(id, STOP);
     }
     if timeout(STOP_MAX, process.wait()).await.is_err() {
-        tracing::warn!("the node does not end within {STOP_MAX:?}, and is killed");
+        tracing::warn!("the {name} does not end within {STOP_MAX:?}, and is killed");
         let _ = process.start_kill();
         // Do not wait for the process, because one that hangs in the kernel may never end.
         sleep(PAUSE_MIN).await;
@@ -267,7 +277,8 @@ impl Adapter {
     pub fn start(&self, plan: &AdapterPlan) -> io::Result<()> {
         let ports = self.ports.clone();
         let command = Box::new(commands(&self.settings, Role::Adapter(plan.clone()))?);
-        let launch = Launch::of_member(MemberLaunch { command, node: ports.to_node.try_clone()? });
+        let queues = vec![ports.to_node.try_clone()?, ports.to_archiver.try_clone()?];
+        let launch = Launch::of_member(MemberLaunch { command, queues });
         let listeners = [&ports.clients[..], &ports.metrics[..], &ports.tunnels[..]].concat();
         let (is_ready, has_users) = (ports.adapter_serves.clone(), self.has_users.clone());
         let (config, hooks) =

@@ -13,6 +13,7 @@ use proto::JournalName;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use super::archiver::Archiver;
 use super::children::{Adapter, Node};
 use super::directory::Directory;
 use super::own_url;
@@ -29,6 +30,7 @@ pub struct Member {
     pub ports: Arc<Ports>,
     pub node: Node,
     pub adapter: Adapter,
+    pub archiver: Archiver,
     /// Cancelled when the member must stop. An engine then returns soon, and leaves node and adapter to its caller.
     pub stop: CancellationToken,
     /// Cancelled when an engine has served for the first time.
@@ -60,6 +62,7 @@ impl Member {
         Ok(Arc::new(Member {
             node: Node::new(settings.clone(), ports.clone()),
             adapter: Adapter::new(settings.clone(), ports.clone(), notes.subscribe(), stop.clone()),
+            archiver: Archiver::new(settings.clone(), ports.clone()),
             stop,
             was_ready: CancellationToken::new(),
             status: Mutex::default(),

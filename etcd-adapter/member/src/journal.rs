@@ -18,8 +18,8 @@ const GUARD_EVERY: Duration = Duration::from_secs(1);
 /// Interval between two looks for the file of a new node.
 const NODE_FILE_EVERY: Duration = Duration::from_millis(10);
 
-/// Starts the node and the adapter, unless they run. Returns only when one of them has failed for good. Dropping the
-/// future leaves both running.
+/// Starts the children, unless they run. Returns only when the node or the adapter has failed for good. Dropping the
+/// future leaves them running.
 pub async fn serve(member: &Member, mut record: Record) -> anyhow::Result<()> {
     let Member { directory, node, adapter, .. } = member;
     let node_id = directory.node_file()?.map(|file| file.node_id.0);
@@ -43,7 +43,9 @@ pub async fn serve(member: &Member, mut record: Record) -> anyhow::Result<()> {
                 }
             }
         }
-        adapter.start(&adapter_plan(member, &record)?)?;
+        let plan = adapter_plan(member, &record)?;
+        adapter.start(&plan)?;
+        member.archiver.start(plan.endpoints)?;
         let ready = async {
             adapter.ready().await;
             member.was_ready.cancel();

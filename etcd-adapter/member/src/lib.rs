@@ -4,9 +4,10 @@
 //!
 //! The process that an operator starts is a supervisor. It reads etcd's `settings`, locks the `directory`, and owns
 //! the `ports`. What the directory holds decides which engine serves. On the engine `journal`, the supervisor has
-//! two `children`, a node and an adapter. An empty directory must `begin` first. The `switch`
-//! changes the engine.
+//! two `children`, a node and an adapter, and perhaps an `archiver`. An empty directory must `begin` first. The
+//! `switch` changes the engine.
 
+mod archiver;
 mod begin;
 mod child;
 mod children;
@@ -15,6 +16,7 @@ mod directory;
 mod force;
 mod journal;
 mod own_url;
+mod metrics;
 mod peers;
 mod ports;
 mod settings;
@@ -49,6 +51,9 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     let environment = environment();
     if let Some(assignment) = environment.get(children::ASSIGNMENT) {
         return child::main(assignment);
+    }
+    if args.get(1).is_some_and(|word| word == "journal") {
+        return journal_server::tool::main(args[1..].to_vec());
     }
     if args.first().is_some_and(|program| Path::new(program).ends_with(stock::PROGRAM)) {
         eprintln!("etcd: {} is a copy of this program: put the etcd that ran here in its place", stock::PROGRAM);
@@ -114,7 +119,7 @@ async fn supervise(settings: Settings, name: &Path, manager: ServiceManager) -> 
     let run = async {
         let ended = run_engines(&member).await;
         // The adapter stops first, because it needs the journal to finish its calls and to hand over its leadership.
-        member.adapter.stop().await;
+        tokio::join!(member.adapter.stop(), member.archiver.stop());
         member.node.stop().await;
         ended
     };
@@ -168,5 +173,6 @@ async fn run_engines(member: &Arc<Member>) -> anyhow::Result<()> {
 }
 
 async fn run_etcd(member: &Arc<Member>) -> anyhow::Result<()> {
-    switch::serve_etcd(member, Stock::start(member)?).await
+    // After the way back, clients must not wait for the archiver's last write.
+    tokio::join!(switch::serve_etcd(member, Stock::start(member)?), member.archiver.stop()).0
 }

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use etcd_replica::config::{self, Place, Url};
+use etcd_replica::env::OwnCluster;
 use etcd_server::front::connection::{Certificates, Stream, admitted, certificates};
 use etcd_server::front::passed;
 use journal_client::tls::{FrontTls, Identity, Reloading, log_refused};
@@ -30,6 +31,8 @@ use super::settings::Settings;
 /// The tags of connections in the node's queue.
 pub const PLAIN: u8 = 0;
 pub const TLS: u8 = 1;
+/// A scrape of the metrics, from the member's own adapter.
+pub const METRICS: u8 = 2;
 
 /// The protocol (ALPN) of connections to a node.
 pub const NODE_PROTOCOL: &[u8] = b"h2";
@@ -139,6 +142,15 @@ impl Connector for Nodes {
         passed::send(&self.own, theirs, PLAIN)?;
         Ok(Box::new(ours))
     }
+}
+
+/// Confines the adapter and the archiver to the cluster of the member's node. A member that was forced into a cluster
+/// of its own offers a replacement of the journal at an address that the others know. They must not follow it, because
+/// they may still be a majority, with writes that it lacks.
+pub fn own_cluster(settings: &Settings) -> Option<OwnCluster> {
+    let directory = Directory::of(settings);
+    let id: OwnCluster = Arc::new(move || Some(directory.node_file().ok()??.cluster?.id.to_string()));
+    settings.journal_endpoints.is_empty().then_some(id)
 }
 
 /// The nodes of the cluster, as the own node last knew them.

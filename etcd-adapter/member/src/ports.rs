@@ -47,6 +47,9 @@ pub struct Ports {
     /// The two ends of the queue of connections to the node.
     pub to_node: OwnedFd,
     pub of_node: OwnedFd,
+    /// The two ends of the queue of scrapes of the archiver's metrics.
+    pub to_archiver: OwnedFd,
+    pub of_archiver: OwnedFd,
     /// Whether a node process runs. While none does, connections to the node are closed.
     pub node_runs: watch::Sender<bool>,
     /// Whether the adapter serves, or has served and is being restarted.
@@ -78,6 +81,7 @@ impl Ports {
             to_tunnels.push((url.clone(), sender));
         }
         let (to_node, of_node) = passed::queue()?;
+        let (to_archiver, of_archiver) = passed::queue()?;
         let unserved = passed::Receiver::new(of_node.try_clone()?)?;
         let ports = Arc::new(Ports {
             clients: open(&config.listen_client, Role::Clients).await?,
@@ -85,6 +89,8 @@ impl Ports {
             tunnels,
             to_node,
             of_node,
+            to_archiver,
+            of_archiver,
             node_runs: watch::Sender::new(false),
             adapter_serves: watch::Sender::new(false),
             to_tunnels,

@@ -20,7 +20,16 @@ const FILE: &str = "config-file";
 const PEER_URL: &str = "http://localhost:2380";
 
 /// The member's own settings. Each is read from its variable, also beside a configuration file.
-const OWN: [&str; 5] = ["engine", "switch-after", "switch-pause-max", "store-dir", "journal-endpoints"];
+const OWN: [&str; 8] = [
+    "engine",
+    "switch-after",
+    "switch-pause-max",
+    "store-dir",
+    "journal-endpoints",
+    "archive",
+    "archive-every",
+    "archive-keep",
+];
 
 /// Flags that the member acts on itself, each with its help. The adapter does not get them.
 const OF_MEMBER: [(&str, &str); 11] = [
@@ -45,9 +54,13 @@ Every flag can also be set by a variable: ETCD_NAME for --name. These settings a
   ETCD_SWITCH_PAUSE_MAX   The longest pause that a switch may cause [default: 60s]
   ETCD_STORE_DIR          Directory of the adapter's store, such as a tmpfs [default: below --data-dir]
   ETCD_JOURNAL_ENDPOINTS  HOST:PORT,..: journal nodes that are not members
+  ETCD_ARCHIVE            Archive continuously to s3://BUCKET/PREFIX, gs://..., az://... or an existing directory
+  ETCD_ARCHIVE_EVERY      Longest time until an entry is archived [default: 30s]
+  ETCD_ARCHIVE_KEEP       Keep the moments of this period in the archive [default: keep everything]
 
 The commands are those of etcd-adapter: import, restore, rebuild, archive, rehearse, compare, raise-level, partitions, \
-tier, usage and hash. `etcd COMMAND --help` describes each.";
+tier, usage and hash. `etcd COMMAND --help` describes each. `etcd journal` is the program journal, as in \
+`etcd journal status`.";
 
 /// The program that keeps the data and serves the clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -89,6 +102,10 @@ pub struct Settings {
     pub switch_after: Duration,
     pub switch_pause_max: Duration,
     pub journal_endpoints: Vec<String>,
+    /// The archiver's `--to`, `--every` and `--keep`.
+    pub archive: Option<String>,
+    pub archive_every: Duration,
+    pub archive_keep: Option<Duration>,
 }
 
 pub fn etcd_flags() -> impl Iterator<Item = (&'static str, bool)> {
@@ -195,7 +212,7 @@ impl Settings {
         };
         let is_on = |name: &str| given.text(name).map_or(Ok(false), boolean).map_err(|why| invalid(name, why));
         let time =
-            |name: &str, default| duration(given.text(name).unwrap_or(default)).map_err(|why| invalid(name, why));
+            |name: &str, default: &str| duration(given.text(name).unwrap_or(default)).map_err(|why| invalid(name, why));
         let urls = |name: &str| {
             let urls: Result<Vec<Url>, String> = given.list(name, PEER_URL).map(config::url).collect();
             urls.map_err(|why| invalid(name, why))
@@ -237,6 +254,9 @@ impl Settings {
             },
             switch_after: time("switch-after", "5m")?,
             switch_pause_max: time("switch-pause-max", "60s")?,
+            archive: given.text("archive").map(str::to_owned),
+            archive_every: time("archive-every", "30s")?,
+            archive_keep: given.text("archive-keep").map(|keep| time("archive-keep", keep)).transpose()?,
             given,
             config,
             data_dir,

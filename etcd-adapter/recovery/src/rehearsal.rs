@@ -3,6 +3,8 @@
 //! replay.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use etcd_replica::boot::replay::{Findings, replay_once};
@@ -10,12 +12,21 @@ use etcd_replica::divergence::history::Evidence;
 use etcd_replica::env::Env;
 use journal_client::{Description, ReadJournal};
 use proto::Position;
+use tokio::time::{sleep, timeout};
 
 use crate::archive::as_of::AsOf;
+use crate::archive::copy::Copier;
 use crate::archive::journal::{ArchivedJournal, bounds};
 use crate::archive::moment::{Moment, end_in_archive, end_in_journal};
 use crate::archive::store::{Archive, Timeline};
-use crate::restore::replay_config;
+use crate::metrics::now_ms;
+use crate::restore::{choose, env, replay_config};
+use crate::work::WorkDir;
+
+/// Before the first trial restore, the archiver lists the archive repeatedly, until the archive holds enough for a
+/// restore. This is the shortest time between two such listings. The limit exists because object stores charge for each
+/// request.
+const LIST_EVERY_MIN: Duration = Duration::from_secs(1);
 
 /// Replays a timeline to its end, from the last checkpoint before `since`.
 pub async fn of_archive(
@@ -41,6 +52,49 @@ pub async fn of_archive(
 pub async fn verify(archive: &Archive, timeline: Timeline, env: &Env) -> anyhow::Result<(Position, Position)> {
     let findings = of_archive(archive, timeline, None, env).await?;
     Ok((Position(findings.from.0.saturating_sub(1)), findings.to))
+}
+
+/// The archiver's trial restores of the archive that `copier` writes. Returns only if `verify_every` is zero.
+pub async fn verify_repeatedly(copier: &Copier, verify_every: Duration, work: impl Fn() -> anyhow::Result<WorkDir>) {
+    let (Copier { archive, every, metrics, .. }, name) = (copier, copier.name.as_str());
+    if verify_every.is_zero() {
+        return;
+    }
+    loop {
+        // Run the first trial as soon as the archive can be restored, because an archiver that is restarted often
+        // may never run for a whole `verify_every`. Later trials wait too, because a new timeline may have just
+        // begun. If the wait times out, run the trial anyway: it fails, and logs why nothing can be restored.
+        let _ = timeout(verify_every, until_restorable(archive, name, *every)).await;
+        let verified = async {
+            let (timeline, _) = choose(archive, Some(name), Moment::Newest).await?;
+            let work = work()?;
+            verify(archive, timeline, &env(work.path())).await
+        };
+        match verified.await {
+            Ok((base, end)) => {
+                metrics.last_verified.store(now_ms() / 1000, Ordering::Relaxed);
+                tracing::info!(%base, %end, "the archive restores the right state");
+            }
+            Err(error) => {
+                metrics.verify_failures.fetch_add(1, Ordering::Relaxed);
+                tracing::error!("a trial restore of the archive failed: {error:#}");
+            }
+        }
+        sleep(verify_every).await;
+    }
+}
+
+/// Waits until the archive can be replayed up to its end. `every` is the interval at which the copier writes to the
+/// archive, so checking more often would find nothing new.
+async fn until_restorable(archive: &Archive, name: &str, every: Duration) {
+    loop {
+        sleep(every.max(LIST_EVERY_MIN)).await;
+        if let Ok((_, contents)) = choose(archive, Some(name), Moment::Newest).await
+            && contents.end().is_some_and(|end| contents.bases_before(end).next().is_some())
+        {
+            return;
+        }
+    }
 }
 
 /// Replays a running journal to its present tail, from the last checkpoint before `since`. It only reads.

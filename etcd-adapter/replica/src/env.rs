@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use etcd_state::mvcc::Revision;
+use futures::future::BoxFuture;
 use journal_client::{Connector, Journal};
 pub use journal_service::env::{Drive, WallClock};
 use parking_lot::Mutex;
@@ -27,6 +28,8 @@ pub struct Env {
     pub connector: Option<Arc<dyn Connector>>,
     /// Confines the adapter to the journals of one cluster.
     pub own_cluster: Option<OwnCluster>,
+    /// The metrics of a member's other processes, by the path of their page.
+    pub other_metrics: BTreeMap<&'static str, ReadMetrics>,
     /// Wraps the adapter's journal.
     pub wrap_journal: Option<WrapJournal>,
     /// Where the store is, instead of the data directory.
@@ -44,6 +47,9 @@ pub struct Env {
 
 /// Returns the id of the cluster that a member's node belongs to, once it belongs to one.
 pub type OwnCluster = Arc<dyn Fn() -> Option<String> + Send + Sync>;
+
+/// Returns the metrics page of another process.
+pub type ReadMetrics = Arc<dyn Fn() -> BoxFuture<'static, io::Result<String>> + Send + Sync>;
 
 /// Wraps a journal in another one.
 pub type WrapJournal = Arc<dyn Fn(Arc<dyn Journal>) -> Arc<dyn Journal> + Send + Sync>;

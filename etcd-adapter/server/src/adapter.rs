@@ -156,7 +156,7 @@ impl Adapter {
         });
         let data_directory = Some(boot::data_directory(&config, &env));
         let health = Arc::new(Health { metrics, data_directory, ..Health::default() });
-        let pages = Pages::new(health.clone());
+        let pages = Pages::new(health.clone()).with_metrics(env.other_metrics.clone());
         let memory = Budget::new(config.memory_bytes);
         let http = Arc::new(config.http.clone());
         let front = |services: Option<Services>, listener: &ClientListener| Front {

@@ -15,6 +15,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use etcd_replica::env::OwnCluster;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use journal_client::{Cluster, Description, Error, ReadJournal, Reason, Registered, Run, Tail, TailError};
@@ -93,12 +94,23 @@ impl std::fmt::Display for Foreign {
 impl Copier {
     /// A copier with the defaults of `archive run`.
     pub fn new(cluster: Cluster, name: JournalName, archive: Archive) -> Copier {
+        Copier::in_cluster(cluster, None, name, archive)
+    }
+
+    /// Like [`Copier::new`]. With `own_cluster`, the journals of other clusters do not count.
+    pub fn in_cluster(
+        cluster: Cluster,
+        own_cluster: Option<OwnCluster>,
+        name: JournalName,
+        archive: Archive,
+    ) -> Copier {
         let wanted = name.clone();
         let open: Open = Arc::new(move |archived| {
             let (cluster, name) = (cluster.clone(), wanted.clone());
+            let own_cluster = own_cluster.as_ref().and_then(|id| id());
             async move {
                 let own = archived.map(|(timeline, _)| timeline.identity());
-                let (journal, description) = cluster.latest(&name, own.as_ref()).await?;
+                let (journal, description) = cluster.latest_in(own_cluster.as_deref(), &name, own.as_ref()).await?;
                 let earlier = archived.filter(|_| own != Some(description.identity()));
                 let earlier =
                     earlier.map(|(_, id)| Arc::new(journal.cluster().journal_with_id(id)) as Arc<dyn ReadJournal>);

@@ -6,6 +6,7 @@
 //! `/readyz` passes if clients may be sent to this adapter. While authentication is enabled, the pages show key
 //! prefixes only to root. They change nothing, except for `POST /adapter/level?to=N`, which raises the feature level.
 
+use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,6 +15,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use etcd_replica::auth::Credentials;
 use etcd_replica::config::{STORAGE_VERSION, VERSION};
+use etcd_replica::env::ReadMetrics;
 use etcd_replica::failover::supervisor_stats;
 use etcd_replica::metrics::Count;
 use etcd_replica::metrics::declared::*;
@@ -100,11 +102,17 @@ pub struct Pages {
     /// Whether the listener serves only these pages. Such a listener is meant for monitoring and not for clients, so
     /// its `/metrics` shows user names even while authentication is enabled, and only it has `/adapter/hash`.
     alone: bool,
+    other_metrics: Arc<BTreeMap<&'static str, ReadMetrics>>,
 }
 
 impl Pages {
     pub fn new(source: Arc<dyn HealthSource>) -> Self {
-        Pages { source, counts: Arc::default(), alone: false }
+        Pages { source, counts: Arc::default(), alone: false, other_metrics: Arc::default() }
+    }
+
+    /// Also serves the metrics of other processes, each at its path.
+    pub fn with_metrics(self, others: BTreeMap<&'static str, ReadMetrics>) -> Self {
+        Pages { other_metrics: Arc::new(others), ..self }
     }
 
     /// The same pages, for a listener that serves nothing else.
@@ -127,6 +135,18 @@ impl Pages {
         let get = request.method() == Method::GET;
         let (headers, extensions) = (request.headers(), request.extensions());
         let client = || Credentials::new(headers, extensions.get().cloned().unwrap_or_default());
+        if let Some(read) = self.other_metrics.get(path) {
+            return match read().await {
+                Ok(page) => respond(StatusCode::OK, CONTENT_TYPE, page),
+                Err(error) => text(
+                    StatusCode::SERVICE_UNAVAILABLE,
+                    format!(
+                        "the process does not answer: {error}
+"
+                    ),
+                ),
+            };
+        }
         match path {
             "/metrics" => respond(StatusCode::OK, CONTENT_TYPE, self.metrics()),
             // Without users, any caller could list the names of all keys here, without a client's certificate.

@@ -37,8 +37,8 @@ pub struct Launch {
 /// How a member starts its adapter processes.
 pub struct MemberLaunch {
     pub command: Box<dyn Fn() -> Command + Send + Sync>,
-    /// The queue of connections to the member's node. It is passed before the listeners.
-    pub node: OwnedFd,
+    /// The queues of connections to the member's other children. They are passed before the listeners.
+    pub queues: Vec<OwnedFd>,
 }
 
 impl Launch {
@@ -85,7 +85,7 @@ impl AdapterProcess {
         let (ours, theirs) = UnixStream::pair()?;
         let mut command = match &launch.member {
             Some(member) => {
-                passed::send(&ours, &member.node, 0)?;
+                member.queues.iter().try_for_each(|queue| passed::send(&ours, queue, 0))?;
                 (member.command)()
             }
             None => Command::new(&launch.program),

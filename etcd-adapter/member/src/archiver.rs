@@ -1,0 +1,145 @@
+//! The archiver of a member with `ETCD_ARCHIVE`: a third child, which does the work of `etcd-adapter archive run` with
+//! the member's own connections to the nodes. It never rebuilds, because members are never rebuilt.
+//!
+//! Any number of members may write to one archive, because its readers accept parts that overlap. So the members need
+//! no election, and the archive has no gap while one of them runs. The archiver is a process of its own, and its
+//! failure never stops the member, because neither an object store nor a trial restore may disturb the clients.
+
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::process::ExitStatus;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use etcd_recovery::archive::copy::Copier;
+use etcd_recovery::archive::store::Archive;
+use etcd_recovery::metrics::Metrics;
+use etcd_recovery::rehearsal::verify_repeatedly;
+use etcd_recovery::work::WorkDir;
+use etcd_replica::config::Source;
+use etcd_server::front::passed;
+use journal_client::Cluster;
+use tokio::process::Command;
+use tokio::signal::unix::Signal;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::children::{Handle, Role, commands, wait_or_stop};
+use super::directory::Directory;
+use super::metrics;
+use super::peers::{Nodes, PLAIN, Peers, own_cluster};
+use super::ports::Ports;
+use super::settings::Settings;
+
+/// Bounds of the backoff between two starts. An archiver that ran for the upper bound counts as having started.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// Time between two trial restores, as by default in `archive run`.
+const VERIFY_EVERY: Duration = Duration::from_secs(24 * 3600);
+
+/// The supervisor's handle of the archiver.
+pub struct Archiver {
+    settings: Arc<Settings>,
+    ports: Arc<Ports>,
+    handle: Handle,
+}
+
+impl Archiver {
+    pub fn new(settings: Arc<Settings>, ports: Arc<Ports>) -> Archiver {
+        Archiver { settings, ports, handle: Handle::default() }
+    }
+
+    /// Starts the archiver on these nodes, and restarts it whenever it exits. Does nothing if it runs, or if the member
+    /// has no archive.
+    pub fn start(&self, endpoints: Vec<String>) -> io::Result<()> {
+        if self.settings.archive.is_some() {
+            let command = commands(&self.settings, Role::Archiver(endpoints))?;
+            self.handle.start(|stops| keep_running(command, self.ports.clone(), stops));
+        }
+        Ok(())
+    }
+
+    /// Lets the archiver write the entries that it has received, and waits for its end.
+    pub async fn stop(&self) {
+        self.handle.stop().await;
+    }
+}
+
+async fn keep_running(
+    command: impl Fn() -> Command,
+    ports: Arc<Ports>,
+    mut stops: mpsc::Receiver<()>,
+) -> anyhow::Result<()> {
+    let mut pause = PAUSE_MIN;
+    loop {
+        let began = Instant::now();
+        let Some(ended) = run_process(command(), &ports, &mut stops).await.transpose() else { return Ok(()) };
+        if began.elapsed() >= PAUSE_MAX {
+            pause = PAUSE_MIN;
+        }
+        let why = ended.map_or_else(|error| error.to_string(), |status| status.to_string());
+        tracing::error!(again_in_ms = pause.as_millis(), "the archiver is started again: {why}");
+        if timeout(pause, stops.recv()).await.is_ok() {
+            return Ok(());
+        }
+        pause = (pause * 2).min(PAUSE_MAX);
+    }
+}
+
+/// Returns `None` if the process was asked to stop.
+async fn run_process(
+    mut command: Command,
+    ports: &Ports,
+    stops: &mut mpsc::Receiver<()>,
+) -> io::Result<Option<ExitStatus>> {
+    let (ours, theirs) = UnixStream::pair()?;
+    passed::send(&ours, &ports.to_node, PLAIN)?;
+    passed::send(&ours, &ports.of_archiver, PLAIN)?;
+    let process = command.arg("archiver").stdin(OwnedFd::from(theirs)).spawn()?;
+    wait_or_stop("archiver", process, stops).await
+}
+
+/// The work of the archiver's process, until `stop`.
+pub async fn work(settings: Settings, endpoints: Vec<String>, mut stop: Signal) -> anyhow::Result<()> {
+    let ((own, _), (scrapes, _)) = (passed::receive(io::stdin())?, passed::receive(io::stdin())?);
+    let place = settings.archive.as_deref().context("ETCD_ARCHIVE is not set")?;
+    // In a container without a volume there, a new directory would take the archive, and vanish with the container.
+    ensure!(
+        place.contains("://") || Path::new(place).is_dir(),
+        "ETCD_ARCHIVE: {place} is no directory: create it, and in a pod, mount a volume there"
+    );
+    let Source::Cluster(journal) = &settings.config.source else { anyhow::bail!("a member has no ephemeral journal") };
+    let (peers, directory) = (Peers::new(&settings)?, Directory::of(&settings));
+    let nodes = Nodes { peers, own, address: settings.address.clone(), directory };
+    let cluster = Cluster::new(endpoints, Arc::new(nodes), Default::default())?;
+    let copier = Copier::in_cluster(cluster, own_cluster(&settings), journal.name.clone(), Archive::open(place)?);
+    let copier = Copier { every: settings.archive_every, keep: settings.archive_keep, ..copier };
+    tokio::spawn(serve_metrics(passed::Receiver::new(scrapes)?, copier.metrics.clone()));
+
+    // A trial restore blocks its thread for short periods. This thread keeps the connections running meanwhile.
+    let runtime = tokio::runtime::Handle::current();
+    let archive = move || {
+        let work = || WorkDir::below(&std::env::temp_dir()).context("cannot write to the directory of TMPDIR");
+        runtime.block_on(copier.run(async {
+            tokio::select! {
+                biased;
+                _ = stop.recv() => {}
+                () = verify_repeatedly(&copier, VERIFY_EVERY, work) => {}
+            }
+        }))
+    };
+    tokio::task::spawn_blocking(archive).await?
+}
+
+async fn serve_metrics(scrapes: passed::Receiver, shown: Arc<Metrics>) {
+    loop {
+        match scrapes.next().await {
+            Ok((stream, _)) => metrics::answer(stream, shown.page()),
+            // The process may be temporarily out of file descriptors.
+            Err(_) => sleep(PAUSE_MIN).await,
+        }
+    }
+}
