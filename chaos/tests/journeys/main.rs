@@ -4,4 +4,5 @@
 // `unwrap` is the clearest way for a test to fail.
 #![allow(clippy::unwrap_used)]
 
+mod members;
 mod separate;

@@ -1,0 +1,149 @@
+//! What the operator has before the first page: three machines on which kubeadm's static pods run stock etcd.
+
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use local_cluster::installed::{DocPage, Machine, RELEASE, Shell, Site};
+use local_cluster::members::stock;
+use local_cluster::{CertificateFiles, Recorder, Running, Server, Workload, peer, repository, skipped};
+
+/// The only settings that no page gives. Stock etcd ignores them.
+const SHORTER_WAITS: &str = r#"[{name: ETCD_SWITCH_AFTER, value: 2s}, {name: ETCD_ARCHIVE_EVERY, value: 1s}]"#;
+
+/// Other people's programs, each with its name on the machines.
+pub struct Programs(Vec<(&'static str, PathBuf)>);
+
+impl Programs {
+    /// Reports a skipped test if one cannot be installed.
+    pub fn install() -> Option<Programs> {
+        let (stock, etcdctl) = (stock("3.6")?, peer("etcdctl")?);
+        let (apiserver, prometheus) = (installed(".ci/conda", &["kube-apiserver"])?, installed(".ci/prometheus", &[])?);
+        Some(Programs(vec![
+            ("etcd", stock.etcd),
+            ("etcdutl", stock.etcdutl),
+            ("etcdctl", etcdctl),
+            ("kubeadm", apiserver.with_file_name("kubeadm")),
+            ("kubectl", apiserver.with_file_name("kubectl")),
+            ("kubelet", repository().join("chaos/cluster/shim/machine/kubelet")),
+            ("prometheus", prometheus.join("prometheus")),
+        ]))
+    }
+}
+
+/// The path that an installing script prints.
+fn installed(script: &str, args: &[&str]) -> Option<PathBuf> {
+    let output = Command::new(repository().join(script)).args(args).stderr(Stdio::inherit()).output().unwrap();
+    let path = String::from_utf8(output.stdout).unwrap().trim().to_owned();
+    if path.is_empty() {
+        skipped(&format!("{script} cannot install its program"));
+    }
+    (!path.is_empty()).then(|| path.into())
+}
+
+pub fn page(name: &str) -> DocPage {
+    DocPage::read(&format!("operations/{name}.md"))
+}
+
+pub struct ControlPlane {
+    /// A shell on each machine, with the function `change_etcd` of drop-in.md.
+    pub hosts: Vec<Shell>,
+    /// The members, for clients with the API server's certificate.
+    pub servers: Vec<Server>,
+    /// The image that kubeadm has chosen.
+    pub stock_image: String,
+    kubelets: Vec<Running>,
+}
+
+impl ControlPlane {
+    pub async fn start(site: &Site, programs: &Programs) -> ControlPlane {
+        let change_etcd = page("drop-in").block("Change a member", "change_etcd() {");
+        let (mut hosts, mut servers, mut kubelets, mut stock_image) = (vec![], vec![], vec![], String::new());
+        for number in 1..=3 {
+            let machine = site.machine(&format!("cp{number}"), &[&format!("10.0.0.1{number}")]).await.unwrap();
+            if number == 1 {
+                std::fs::create_dir(machine.path("/mnt/programs")).unwrap();
+                for (name, file) in &programs.0 {
+                    machine.copy_in(file, &format!("/mnt/programs/{name}")).unwrap();
+                }
+            }
+            machine.shell().run(&kubeadm(&machine)).await.unwrap();
+            let manifest = std::fs::read_to_string(machine.path("/etc/kubernetes/manifests/etcd.yaml")).unwrap();
+            stock_image = manifest.lines().find_map(|line| line.trim().strip_prefix("image: ")).unwrap().to_owned();
+            machine.shell().run(&images(&stock_image)).await.unwrap();
+            kubelets.push(machine.shell().spawn("exec kubelet").unwrap());
+            let [ca, cert, key] = ["etcd/ca.crt", "apiserver-etcd-client.crt", "apiserver-etcd-client.key"]
+                .map(|file| machine.path(&format!("/etc/kubernetes/pki/{file}")));
+            servers.push(machine.server("etcd", CertificateFiles { ca, cert, key }));
+            hosts.push(machine.shell().after(&change_etcd).replacing("sleep 1;", "sleep 0.1;"));
+        }
+        for host in &hosts {
+            host.until("curl -fsS http://127.0.0.1:2381/readyz").await.unwrap();
+        }
+        ControlPlane { hosts, servers, stock_image, kubelets }
+    }
+
+    /// Runs a script on one machine after the other.
+    pub async fn on_all(&self, script: &str) {
+        for host in &self.hosts {
+            host.run(script).await.unwrap();
+        }
+    }
+
+    /// Starts clients, and waits for a write through each member.
+    pub async fn record(&self) -> Recorder {
+        // Few writes, to leave this host's processors to the three machines.
+        let workload = Workload { pause: Duration::from_millis(100), ..Workload::default() };
+        let recorder = Recorder::start(&self.servers, workload);
+        for server in &self.servers {
+            recorder.wait_for_write(server).await.unwrap();
+        }
+        recorder
+    }
+
+    /// Fails if a container has exited, has failed a probe too often, or had to be killed.
+    pub fn assert_no_container_failed(&self) {
+        self.kubelets.iter().for_each(|kubelet| assert_eq!(kubelet.printed(), ""));
+    }
+}
+
+/// Lets the real kubeadm write etcd's certificates and manifest. The members form their cluster at once instead of
+/// joining it, because `kubeadm join` needs an API server.
+fn kubeadm(machine: &Machine) -> String {
+    let (name, address) = (machine.name(), machine.address());
+    let cluster = [1, 2, 3].map(|number| format!("cp{number}=https://10.0.0.1{number}:2380")).join(",");
+    format!(
+        r#"mount --mkdir --bind /mnt/programs /opt/programs
+ln -s /opt/programs/{{etcdctl,etcdutl,kubeadm,kubectl,kubelet,prometheus}} /usr/local/bin
+cat >/tmp/kubeadm.yaml <<END
+apiVersion: kubeadm.k8s.io/v1beta4
+kind: InitConfiguration
+nodeRegistration: {{name: {name}}}
+localAPIEndpoint: {{advertiseAddress: {address}}}
+---
+apiVersion: kubeadm.k8s.io/v1beta4
+kind: ClusterConfiguration
+kubernetesVersion: $(kubeadm version -o short)
+etcd: {{local: {{extraArgs: [{{name: initial-cluster, value: "{cluster}"}}], extraEnvs: {SHORTER_WAITS}}}}}
+END
+phase() {{ kubeadm init phase "$@" --config /tmp/kubeadm.yaml; }}
+if [ -e ca.key ]; then install -D -t /etc/kubernetes/pki/etcd ca.*; else
+    phase certs etcd-ca; cp /etc/kubernetes/pki/etcd/ca.* .
+fi
+for name in etcd-server etcd-peer etcd-healthcheck-client apiserver-etcd-client; do phase certs $name; done
+phase etcd local"#
+    )
+}
+
+/// Makes the stock image, and ours as its Dockerfile does. The next release has the same programs.
+fn images(stock_image: &str) -> String {
+    format!(
+        "mkdir -p /opt/images/{{{stock_image},REGISTRY/etcd:3.6.18-0.1.0}}
+cd /opt/images
+ln -s /opt/programs/{{etcd,etcdctl,etcdutl}} {stock_image}
+cd REGISTRY
+ln -s {RELEASE}/{{bin,drop-in}}/* /opt/programs/{{etcdctl,etcdutl}} etcd:3.6.18-0.1.0
+ln -s /opt/programs/etcd etcd:3.6.18-0.1.0/etcd.stock
+ln -s etcd:3.6.18-0.1.0 etcd:3.6.18-0.1.1"
+    )
+}

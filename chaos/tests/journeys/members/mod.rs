@@ -1,0 +1,163 @@
+//! The journey of members: the program `etcd` takes over a kubeadm cluster's etcd, and gives it back.
+
+mod control_plane;
+
+use control_plane::{ControlPlane, Programs, page};
+use local_cluster::Written;
+use local_cluster::installed::{RELEASE, Shell, Site};
+
+#[tokio::test]
+async fn members_work_as_their_pages_say() {
+    let Some(programs) = Programs::install() else { return };
+    let Some(site) = Site::new() else { return };
+    let journey = Journey::begin(ControlPlane::start(&site, &programs).await).await;
+    let cluster = &journey.cluster;
+
+    let writer = cluster.record().await;
+    journey.install().await;
+    journey.archive().await;
+    journey.scrape_the_metrics().await;
+    journey.upgrade().await;
+    let before = writer.check(&cluster.servers).await.unwrap();
+
+    journey.restore(&before).await;
+
+    let writer = cluster.record().await;
+    journey.leave_for_etcd().await;
+    writer.check(&cluster.servers).await.unwrap();
+    journey.assert_kept(&before).await;
+    cluster.assert_no_container_failed();
+}
+
+struct Journey {
+    cluster: ControlPlane,
+    /// The shell for commands, on the first machine.
+    operator: Shell,
+    /// What `etcdctl member list` has printed on stock etcd.
+    members: String,
+}
+
+impl Journey {
+    async fn begin(cluster: ControlPlane) -> Journey {
+        let drop_in = page("drop-in");
+        let host = cluster.hosts[0].replacing("/path/to/journal-0.1.0-linux-amd64", RELEASE);
+        host.run(&drop_in.block("Set up your shell", "install ")).await.unwrap();
+        let operator = host.after(&drop_in.block("Set up your shell", "export "));
+        Journey { members: operator.run("etcdctl member list").await.unwrap(), cluster, operator }
+    }
+
+    async fn install(&self) {
+        let drop_in = page("drop-in");
+        self.cluster.on_all(&drop_in.block("Change a member", "image: ")).await;
+        self.wait_for_engine("journal").await;
+        self.assert_same_members().await;
+        self.operator.until(&drop_in.block("Set up your shell", "etcd journal status")).await.unwrap();
+    }
+
+    /// All three members write to one directory.
+    async fn archive(&self) {
+        self.operator.run("mkdir /mnt/backup").await.unwrap();
+        self.cluster.on_all(&page("backup").block("Archive members", "ETCD_ARCHIVE")).await;
+    }
+
+    /// A real Prometheus gets the page's jobs and the shipped rules.
+    async fn scrape_the_metrics(&self) {
+        let (alerts, operator) = (page("alerts"), &self.operator);
+        self.cluster.on_all(&alerts.block("Members", "listen-metrics-urls")).await;
+        let jobs = alerts.block("Members", "scrape_configs");
+        let prometheus = format!(
+            "cat >prometheus.yaml <<END
+global: {{scrape_interval: 2s, evaluation_interval: 1s}}
+rule_files: [{RELEASE}/deploy/*.alerts.yaml]
+{jobs}END
+exec prometheus --config.file prometheus.yaml --storage.tsdb.path /tmp/prometheus"
+        );
+        let _prometheus = operator.spawn(&prometheus).unwrap();
+        let has_result = async |query: &str| {
+            let ask = format!("curl -fsS http://127.0.0.1:9090/api/v1/query --data-urlencode 'query={query}'");
+            operator.until(&format!("{ask} | tee /dev/stderr | grep -q value")).await.unwrap();
+        };
+        has_result(r#"count(etcd_server_has_leader{job="etcd-adapter"} == 1) == 3"#).await;
+        has_result(r#"count(journal_info{job="journal", name="kubernetes"}) == 3"#).await;
+        has_result(r#"count(archive_last_verified_timestamp_seconds{job="etcd-archive"} > 0) == 3"#).await;
+        // The excepted alerts depend on the host's disk and load.
+        let unexpected = r#"ALERTS{alertname=~"Journal.*|Archive.*", alertname!~"JournalDisk.*|JournalLeaderChanges"}"#;
+        has_result(&format!("absent({unexpected})")).await;
+
+        let (frozen, children) = (&self.cluster.hosts[2], "$(pgrep -x 'etcd-node|etcd-archiver')");
+        frozen.run(&format!("kill -STOP {children}")).await.unwrap();
+        has_result(r#"count(ALERTS{alertname=~"JournalNodeDown|ArchiverDown", instance="10.0.0.13:2381"}) == 2"#).await;
+        frozen.run(&format!("kill -CONT {children}")).await.unwrap();
+        frozen.until("curl -fsS http://127.0.0.1:2381/readyz").await.unwrap();
+    }
+
+    async fn upgrade(&self) {
+        self.cluster.on_all(&page("upgrade").block("Members", "image: ")).await;
+    }
+
+    /// Goes back to a moment, and then to a snapshot. `before` are the writes that both have.
+    async fn restore(&self, before: &Written) {
+        let backup = page("backup");
+        self.operator.run(&backup.block("Restore members", "snapshot save")).await.unwrap();
+        let after_snapshot = self.cluster.record().await.end().await;
+        let moment = self.operator.run("date -u '+%F %T.%3N'").await.unwrap();
+        let after_moment = self.cluster.record().await.end().await;
+
+        let operator = self.operator.after(&format!("MOMENT='{}'", moment.trim()));
+        let archived = r"etcd restore --from /mnt/backup --replace --dry-run | grep -oP 'It has revision \K\d+'";
+        operator.until(&format!("[ $({archived}) -ge {} ]", after_moment.revision())).await.unwrap();
+        let dry_run = operator.run(&backup.block("Restore members", "--dry-run")).await.unwrap();
+        assert!(dry_run.contains("These members keep their ids"), "{dry_run}");
+        let restored = operator.run(&backup.block("Restore members", "--replace\n")).await.unwrap();
+        self.assert_lost(after_moment).await;
+        self.assert_kept(&after_snapshot).await;
+        self.assert_same_members().await;
+        // The archivers follow the restored journal.
+        operator.until("etcd archive list --from /mnt/backup | grep -c kubernetes | grep -x 2").await.unwrap();
+
+        operator.run(&backup.block("Restore members", "--from backup.db")).await.unwrap();
+        self.assert_lost(after_snapshot).await;
+        self.assert_kept(before).await;
+        self.assert_same_members().await;
+
+        let closed = restored.split('`').find(|name| name.starts_with("kubernetes.closed-")).unwrap();
+        let operator = operator.replacing("kubernetes.closed-3", closed);
+        operator.until(&backup.block("Restore members", "etcd journal delete")).await.unwrap();
+        self.cluster.on_all(&backup.block("Restore members", "kept-")).await;
+    }
+
+    async fn leave_for_etcd(&self) {
+        let drop_in = page("drop-in");
+        self.cluster.on_all(&drop_in.block("Change a member", "ETCD_ENGINE")).await;
+        self.wait_for_engine("etcd").await;
+        for host in &self.cluster.hosts {
+            host.until("! pgrep -x etcd-archiver").await.unwrap();
+            let host = host.replacing("REGISTRY/etcd:3.6.18-0.1.0", &self.cluster.stock_image);
+            host.run(&drop_in.block("Change a member", "image: ")).await.unwrap();
+            host.run("[ /proc/$(pgrep -x etcd)/exe -ef /opt/programs/etcd ]").await.unwrap();
+        }
+    }
+
+    async fn wait_for_engine(&self, engine: &str) {
+        let watch = page("drop-in").block("Watch the switch", "curl").replace("curl", "curl -sS");
+        let serves = format!("page=$({watch}); echo \"$page\"; [[ $page = *'engine {engine}'*$'\\nok' ]]");
+        for host in &self.cluster.hosts {
+            host.until(&serves).await.unwrap();
+        }
+    }
+
+    async fn assert_same_members(&self) {
+        assert_eq!(self.operator.until("etcdctl member list 2>/dev/null").await.unwrap(), self.members);
+    }
+
+    async fn assert_kept(&self, written: &Written) {
+        for server in &self.cluster.servers {
+            written.check(server).await.unwrap();
+        }
+    }
+
+    async fn assert_lost(&self, written: Written) {
+        let acknowledged = written.acknowledged();
+        assert_eq!(written.lost(&self.cluster.servers[0]).await.unwrap(), acknowledged);
+    }
+}
