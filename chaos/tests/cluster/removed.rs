@@ -7,7 +7,7 @@ use futures::StreamExt;
 use journal_client::{Change, Error, ReadJournal, Settings, TailFrom, TrimPolicy};
 use local_cluster::check::traffic::Load;
 use local_cluster::{Cluster, Options};
-use proto::{JournalName, NodeId};
+use proto::{JournalId, JournalName, NodeId};
 
 use crate::support::{ClusterTest, append, client_of, eventually, wait_for_change};
 
@@ -70,6 +70,19 @@ async fn a_restarted_cluster_does_not_wait_for_a_removed_node() {
     assert!(reports.iter().any(|line| line.starts_with("n2 was removed")), "{reports:?}");
     let journal = cluster.journal("test").await.unwrap();
     append(&journal, "with the other two").await.unwrap();
+}
+
+/// The killed node is a follower, so the call reaches the catalogue's leader while that node's last report is recent.
+#[tokio::test]
+async fn no_node_is_removed_just_after_another_has_stopped() {
+    let cluster = Cluster::start(Options::default()).await.unwrap();
+    let journal = cluster.journal("test").await.unwrap();
+    let leader = cluster.leader_of(JournalId::SYSTEM).await.unwrap();
+    let node = NodeId(cluster.status((leader + 1) % 3).await.unwrap().node_id);
+    cluster.node((leader + 2) % 3).kill9();
+    let refused = cluster.client().unwrap().admin().change_members(Change::Remove { node }).await.unwrap_err();
+    assert!(refused.to_string().contains("too few voters would answer"), "{refused}");
+    eventually("appends go on", Duration::from_secs(60), async || append(&journal, "after").await.is_ok()).await;
 }
 
 async fn remove(cluster: &Cluster, number: usize) {

@@ -3,7 +3,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use proto::journal::{self as wire, change_members_request, cluster_server};
+use proto::peer::control_request;
 use proto::{JournalName, NodeId};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
@@ -14,6 +17,7 @@ use crate::journal::{Admission, Group};
 use crate::node::Node;
 use crate::node::catalogue::Groups;
 use crate::node::checkpoints::{Trim, trim_of};
+use crate::node::peer_disks::SILENCE;
 use crate::raft::{CommandError, Role};
 use crate::refusal::{Reason, Refusal};
 use crate::state::{Catalogue, Command, Member, MemberChange, Outcome};
@@ -204,21 +208,39 @@ impl ClusterService {
     }
 
     /// Allows the removal of a voter only if a majority of the remaining voters answers, because the removal needs that
-    /// majority to finish.
-    fn check_quorum_without(&self, context: &ServiceContext, node: u64) -> Result<(), Refusal> {
-        let catalogue = context.groups.with_catalogue(Catalogue::clone);
-        if catalogue.members.get(&node).is_none_or(|record| !record.voter) {
-            return Ok(());
+    /// majority to finish, and cannot be undone. The voters are asked now, because a node that has just stopped still
+    /// has a recent report. A quarantined node counts as silent, because it helps to commit no entry.
+    async fn check_quorum_without(&self, context: &ServiceContext, node: u64) -> Result<(), Refusal> {
+        let groups = &context.groups;
+        let (own, peers) = (groups.shared().node(), &groups.shared().peers);
+        let ask = async |id: u64, address: String| {
+            let report = control_request::Kind::Health(self.node.health_report(groups));
+            peers.get(id, &address).control(report, SILENCE).await.ok().map(|_| id)
+        };
+        let members = groups.with_catalogue(|catalogue| catalogue.members.clone());
+        let asked = members.into_iter().filter(|(id, record)| record.voter && ![own, node].contains(id));
+        let mut answers: FuturesUnordered<_> = asked.map(|(id, record)| ask(id, record.member.address)).collect();
+        let mut answered = BTreeSet::from([own]);
+        loop {
+            // Read the members after each wait, because another removal may have been recorded meanwhile.
+            let members = groups.with_catalogue(|catalogue| catalogue.members.clone());
+            if members.get(&node).is_none_or(|record| !record.voter) {
+                return Ok(());
+            }
+            let others = || members.iter().filter(|(id, record)| record.voter && **id != node);
+            let silent = others().filter(|(id, _)| !answered.contains(id) || peers.quarantined().contains(**id));
+            let silent: Vec<&str> = silent.map(|(_, record)| record.member.name.as_str()).collect();
+            if silent.is_empty() || 2 * silent.len() < others().count() {
+                return Ok(());
+            }
+            let Some(answer) = answers.next().await else {
+                let silent = silent.join(", ");
+                let why =
+                    format!("too few voters would answer after this removal: first bring back or replace {silent}");
+                return Err(Refusal::new(Reason::Invalid, why));
+            };
+            answered.extend(answer);
         }
-        let others = || catalogue.members.iter().filter(|(it, record)| record.voter && **it != node);
-        let silent = others().filter(|(it, _)| !self.answers(context, **it));
-        let silent: Vec<&str> = silent.map(|(_, record)| record.member.name.as_str()).collect();
-        if silent.is_empty() || 2 * silent.len() < others().count() {
-            return Ok(());
-        }
-        let silent = silent.join(", ");
-        let why = format!("too few voters would answer after this removal: first bring back or replace {silent}");
-        Err(Refusal::new(Reason::Invalid, why))
     }
 
     async fn change_of(
@@ -236,7 +258,7 @@ impl ClusterService {
             Change::Promote(node) => MemberChange::Promote { node },
             Change::Remove(node) => {
                 self.check_removes_no_other_node(context, node)?;
-                self.check_quorum_without(context, node)?;
+                self.check_quorum_without(context, node).await?;
                 MemberChange::Remove { node }
             }
             Change::Replace(replace) => {

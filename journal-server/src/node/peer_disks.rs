@@ -13,7 +13,7 @@ use crate::process::disk::{DiskHealth, SpaceLevel};
 
 /// Age at which a member's last report no longer counts. The member is then called silent. Members report every 500 ms,
 /// so a silent member has missed several reports.
-pub(super) const SILENCE: Duration = Duration::from_secs(2);
+pub const SILENCE: Duration = Duration::from_secs(2);
 
 /// The last report of a member.
 #[derive(Debug, Clone)]
