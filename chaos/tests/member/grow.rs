@@ -133,12 +133,15 @@ async fn members_that_are_told_too_late_use_the_nodes_that_they_know() {
 
 /// Step 3 comes first, and then step 2.
 #[tokio::test]
-async fn the_last_node_of_the_members_is_not_removed() {
+async fn no_node_of_a_member_is_removed_before_separate_nodes_vote() {
     let growth = Growth::begin().await;
     let refused = growth.run("3.").await.unwrap_err();
-    assert!(refused.contains("last voter"), "{refused}");
+    assert!(refused.contains("first add and promote separate nodes"), "{refused}");
     growth.all_serve().await;
     growth.tell_members().await;
     growth.run("1.").await.unwrap();
+    growth.run("3.").await.unwrap();
+    // Members that need no vote are ready without one.
+    growth.members.replace_all(Program::Ours).await.unwrap();
     growth.writer.check(&growth.members).await.unwrap();
 }

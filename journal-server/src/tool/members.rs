@@ -113,6 +113,7 @@ pub async fn run(connection: &Connection, command: Command) -> anyhow::Result<()
         }
         Command::Remove { node, yes, wait } => {
             let id = find(&admin, &node).await?;
+            check_keeps_member(&admin, id).await?;
             if !yes {
                 let what = format!("This removes {node} ({id}) from the cluster; it will no longer serve clients.");
                 confirm(&what, &node, &format!("remove {node}"))?;
@@ -159,6 +160,17 @@ async fn must_vote(admin: &Admin, node: NodeId) -> anyhow::Result<()> {
         sleep(Duration::from_millis(200)).await;
     }
     bail!("{node} is still not a voter: another change may have replaced the promotion");
+}
+
+/// Refuses to remove the node of a member of the program `etcd` while only such nodes vote, because the member would be
+/// removed with it. These nodes are named after their addresses, and no other name contains a colon.
+async fn check_keeps_member(admin: &Admin, id: NodeId) -> anyhow::Result<()> {
+    let view = View::take(admin).await?;
+    let is_of_member = view.nodes.iter().any(|node| node.node_id() == Some(id) && node.name.contains(':'));
+    if is_of_member && !view.nodes.iter().any(|node| node.role == "voter" && !node.name.contains(':')) {
+        bail!("this node belongs to a member: use `etcdctl member remove`, or first add and promote separate nodes");
+    }
+    Ok(())
 }
 
 /// Finds a node's id by name, address, id or prefix.
