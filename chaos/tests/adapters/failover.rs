@@ -167,7 +167,7 @@ async fn clients_of_a_cut_off_adapter_fail_over_and_return() {
         let status: Value = serde_json::from_str(&ctl.stdout(&["endpoint", "status", "-w", "json"])).unwrap();
         status[0]["Status"]["header"]["member_id"].clone()
     };
-    assert_eq!(member(first), member(second));
+    assert!(ctl.fails(&["endpoint", "status"]).contains("failed-over"));
     ctl.stdout(&["put", "away", "from home"]);
     let probed = get(first.endpoint(), "/readyz", TIMEOUT).await.unwrap();
     assert!(probed.status == 503 && probed.body.contains("its clients are served by a2"), "{probed:?}");

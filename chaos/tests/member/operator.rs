@@ -20,16 +20,22 @@ pub async fn list(at: &Member) -> Result<Vec<etcd::Member>, Status> {
     Ok(cluster(at).member_list(MemberListRequest { linearizable: true }).await?.into_inner().members)
 }
 
+/// Waits for the status, because it is refused while another member serves this member's clients.
 pub async fn status(at: &Member) -> StatusResponse {
-    try_status(at).await.unwrap()
+    let mut status = None;
+    let answers = async || {
+        status = try_status(at).await;
+        status.is_some()
+    };
+    at.wait_until("answering for itself", answers).await.unwrap();
+    status.unwrap()
 }
 
-async fn try_status(at: &Member) -> Option<StatusResponse> {
+pub async fn try_status(at: &Member) -> Option<StatusResponse> {
     Some(MaintenanceClient::new(at.channel()).status(StatusRequest {}).await.ok()?.into_inner())
 }
 
-/// The member's record, once `at` can list it. `Status` would not do for the id, because another member answers for one
-/// that is starting.
+/// The member's record, once `at` can list it.
 pub async fn record_of(member: &Member, at: &Member) -> Option<etcd::Member> {
     let mut listed = None;
     let is_listed = async || {
@@ -40,7 +46,6 @@ pub async fn record_of(member: &Member, at: &Member) -> Option<etcd::Member> {
     listed?.into_iter().find(|listed| listed.peer_ur_ls == [member.peer_url()])
 }
 
-/// The id of the member that answers this member's clients.
 pub async fn id_of(member: &Member) -> u64 {
     status(member).await.header.unwrap().member_id
 }

@@ -1,6 +1,9 @@
 //! A client that knows one address is served by another adapter while its own cannot serve.
 
 use local_cluster::{Deployment, sibling_program};
+use proto::etcd::maintenance_client::MaintenanceClient;
+use proto::etcd::{DefragmentRequest, HashKvRequest, StatusRequest};
+use tonic::Code;
 
 use crate::support::{metric_value, wait_until};
 
@@ -22,6 +25,14 @@ async fn the_clients_of_a_dead_adapter_are_served_by_the_other() {
     first.kill_child("child").unwrap();
     wait_until("the same address answers again", async || client.get("key").await.is_ok()).await;
     assert_eq!(client.get("key").await.unwrap(), Some(("before".into(), before)));
+    let mut maintenance = MaintenanceClient::new(client.channel.clone());
+    for refused in [
+        maintenance.status(StatusRequest {}).await.map(drop),
+        maintenance.hash_kv(HashKvRequest::default()).await.map(drop),
+        maintenance.defragment(DefragmentRequest {}).await.map(drop),
+    ] {
+        assert_eq!(refused.map_err(|status| status.code()), Err(Code::Unavailable), "the other adapter has answered");
+    }
     let during = client.put("key", "during").await.unwrap();
 
     install();

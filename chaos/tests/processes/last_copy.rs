@@ -199,9 +199,10 @@ async fn adapters_follow_a_replacement_and_never_go_back() {
 #[tokio::test]
 async fn a_removed_member_leaves_its_data_directory_empty() {
     let deployment = Deployment::separate(2).nodes(one_node()).start().await.unwrap();
-    let (removed, channel) = (&deployment[1], deployment.client(1).channel);
-    let id =
-        MaintenanceClient::new(channel).status(StatusRequest {}).await.unwrap().into_inner().header.unwrap().member_id;
+    let removed = &deployment[1];
+    let status = async || MaintenanceClient::new(removed.channel()).status(StatusRequest {}).await;
+    removed.wait_until("answering for itself", async || status().await.is_ok()).await.unwrap();
+    let id = status().await.unwrap().into_inner().header.unwrap().member_id;
     ClusterClient::new(deployment.client(0).channel).member_remove(MemberRemoveRequest { id }).await.unwrap();
     for is_restarted in [false, true] {
         if is_restarted {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use etcd_http2::frame::GRPC_PREFIX_BYTES;
 use etcd_http2::memory::Charge;
+use etcd_replica::auth::Credentials;
 use futures::StreamExt;
 use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body::Frame;
@@ -89,6 +90,7 @@ impl Services {
         self.shared.calls.called(request.uri().path(), version);
         let checked = check_offline(request.uri().path(), &self.shared)
             .and_then(|()| check_learner(request.uri().path(), &self.shared))
+            .and_then(|()| check_forwarded(&request))
             .and_then(|()| check_metadata(request.headers(), &self.shared));
         let response = match checked {
             Err(status) => status.into_http(),
@@ -235,6 +237,22 @@ fn check_learner(path: &str, shared: &Shared) -> Result<(), Status> {
     } else {
         Ok(())
     }
+}
+
+/// Methods that concern the member at the client's address, and not the cluster.
+const OF_ONE_MEMBER: [&str; 5] = [
+    "/etcdserverpb.Maintenance/Status",
+    "/etcdserverpb.Maintenance/Hash",
+    "/etcdserverpb.Maintenance/HashKV",
+    "/etcdserverpb.Maintenance/Defragment",
+    "/etcdserverpb.Maintenance/MoveLeader",
+];
+
+/// Refuses the methods of [`OF_ONE_MEMBER`] to a forwarded client, because it would take this adapter's answer for that
+/// of the member that it asked. For example, an operator would remove the wrong member.
+fn check_forwarded<B>(request: &Request<B>) -> Result<(), Status> {
+    let is_forwarded = request.extensions().get::<Credentials>().is_some_and(|client| client.is_forwarded);
+    if is_forwarded && OF_ONE_MEMBER.contains(&request.uri().path()) { Err(status::failed_over()) } else { Ok(()) }
 }
 
 /// Checks the metadata of a call: the client's API version, and that there is a leader if the client requires one.

@@ -113,6 +113,11 @@ pub fn elsewhere() -> Status {
     status
 }
 
+/// The error for a forwarded call that only the client's own adapter can answer. etcd's client repeats the call.
+pub fn failed_over() -> Status {
+    Status::unavailable("failed-over: another member serves this address until its own adapter is ready: ask again")
+}
+
 /// The error for a lease renewal that this adapter cannot accept now. etcd has no such error. After an error, etcd's
 /// client goes on renewing the lease only if the code is `Unavailable` and the text is not one of etcd's known errors.
 /// This error meets both conditions.
