@@ -8,6 +8,7 @@
 mod changes;
 mod directory;
 mod grow;
+mod health;
 mod installers;
 mod new;
 mod operator;

@@ -8,8 +8,10 @@ use journal_client::tls::Identity;
 use journal_client::{Cluster, Settings, TcpConnector, Tls};
 use local_cluster::members::{Member, Program};
 use local_cluster::{CertificateFiles, Deployment, TIMEOUT, certificate_files};
+use proto::etcd::maintenance_client::MaintenanceClient;
+use proto::etcd::{AlarmRequest, MemberListRequest, StatusRequest};
 
-use crate::operator::{id_of, list, node_status, wait_for_voters};
+use crate::operator::{cluster, id_of, list, node_status, wait_for_voters};
 
 #[tokio::test]
 async fn three_members_form_and_outlive_the_loss_of_one() {
@@ -35,21 +37,23 @@ async fn three_members_form_and_outlive_the_loss_of_one() {
 }
 
 #[tokio::test]
-async fn clients_fail_over_to_another_member_without_a_setting() {
+async fn mt_1_another_member_serves_the_clients_but_not_the_status() {
     for setup in [Deployment::members(2), Deployment::members(2).tls()] {
         let members = setup.start().await.unwrap();
         let (member, writer) = (&members[0], members.record());
         writer.wait_for_write(member).await.unwrap();
-        let (own, other) = (id_of(member).await, id_of(&members[1]).await);
-        assert_ne!(own, other);
         let has_standby =
             async || member.page("/metrics").await.is_ok_and(|it| it.body.contains("\nadapter_standby_adapters 1"));
         member.wait_until("knowing a standby adapter", has_standby).await.unwrap();
         // With a damaged record, no new adapter process can start.
         std::fs::write(member.data_dir().join("member/adapter/record.json"), "damaged").unwrap();
         member.kill_child("child").unwrap();
-        let is_forwarded = async || try_id(member).await == Some(other);
-        member.wait_until("forwarding its clients", is_forwarded).await.unwrap();
+        member.wait_until("forwarding its clients", async || is_forwarded(member).await).await.unwrap();
+        let listed = cluster(member).member_list(MemberListRequest::default()).await.unwrap().into_inner();
+        assert_eq!(listed.header.unwrap().member_id, 0, "the id of the other member must not be shown");
+        // The alarm fails `etcdctl endpoint health`.
+        let alarms = MaintenanceClient::new(member.channel()).alarm(AlarmRequest::default()).await.unwrap();
+        assert_eq!(alarms.get_ref().alarms.len(), 1);
         writer.check(&members).await.unwrap();
     }
 }
@@ -58,14 +62,14 @@ async fn clients_fail_over_to_another_member_without_a_setting() {
 #[tokio::test]
 async fn a_member_that_lacks_space_fails_over_and_raises_no_alarm() {
     let members = Deployment::members(2).start().await.unwrap();
-    let (member, other) = (&members[0], id_of(&members[1]).await);
+    let member = &members[0];
     let fill = |member: &Member| {
         let file = std::fs::File::create(member.data_dir().join("member/adapter/store/huge")).unwrap();
         file.set_len(8 << 40).unwrap();
     };
     let has_alarm = async || members[1].page("/health").await.is_ok_and(|page| page.body.contains("NOSPACE"));
     fill(member);
-    member.wait_until("forwarding its clients", async || try_id(member).await == Some(other)).await.unwrap();
+    member.wait_until("forwarding its clients", async || is_forwarded(member).await).await.unwrap();
     members.record().check(&members).await.unwrap();
     assert!(!has_alarm().await);
 
@@ -73,9 +77,9 @@ async fn a_member_that_lacks_space_fails_over_and_raises_no_alarm() {
     member.wait_until("raising the alarm, once no member has space", has_alarm).await.unwrap();
 }
 
-async fn try_id(member: &Member) -> Option<u64> {
-    let mut client = proto::etcd::maintenance_client::MaintenanceClient::new(member.channel());
-    Some(client.status(proto::etcd::StatusRequest {}).await.ok()?.into_inner().header?.member_id)
+async fn is_forwarded(member: &Member) -> bool {
+    let mut client = MaintenanceClient::new(member.channel());
+    client.status(StatusRequest {}).await.is_err_and(|status| status.message().starts_with("failed-over"))
 }
 
 /// The first member is killed while it waits for the others, and was given a wrong list.

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::apply::{Applier, ApplyStatus, Subscribers};
-use super::boot::progress::Progress;
+use super::boot::progress::{Progress, Step};
 use super::boot::replay::{self, ReplayedReplica};
 use super::checkpoint::due::{ENTRIES_PER_SECOND, Schedule};
 use super::checkpoint::write::Writer;
@@ -107,8 +107,9 @@ impl Replica {
 
         let (replica, proposals) = Replica::new(&mut replayed, identity, hello_node, current, partitions, process);
         let replica = Arc::new(Replica { nodes, ..replica });
-        if let Some((own, nodes)) = own_node {
-            background.tasks.until_stop(nodes.follow(own, replica.view.clone()));
+        if let Some((own, nodes)) = &own_node {
+            background.tasks.until_stop(nodes.clone().follow(*own, replica.clone(), env.clone()));
+            background.tasks.until_stop(nodes.clone().watch_vote(replayed.description.id, replica.clone()));
         }
         background.write_checkpoints(&replica, &replayed, process);
         let mut has_joined = replica.subscribe(&mut replayed.applier);
@@ -122,6 +123,14 @@ impl Replica {
             Ok(_) = has_joined.wait_for(|joined| *joined) => {}
             () = hello_is_late(&replica) => {}
             error = background.tasks.first_failure() => return Err(error),
+        }
+        // Operators promote a learner as soon as it serves, and the promotion is refused until its node has caught up.
+        if let Some((own, nodes)) = own_node.filter(|(own, _)| !own.is_retiring && replica.is_learner()) {
+            tokio::select! {
+                biased;
+                () = progress.follow(Step::CatchingUp, nodes.wait_as_learner(own.id, &replica)) => {}
+                error = background.tasks.first_failure() => return Err(error),
+            }
         }
         Ok((replica, background))
     }

@@ -155,7 +155,7 @@ impl Adapter {
             async move { metrics.certificates.keep_reading().await }
         });
         let data_directory = Some(boot::data_directory(&config, &env));
-        let health = Arc::new(Health { metrics, data_directory, ..Health::default() });
+        let health = Arc::new(Health { metrics, data_directory, has_node: config.node.is_some(), ..Health::default() });
         let pages = Pages::new(health.clone()).with_metrics(env.other_metrics.clone());
         let memory = Budget::new(config.memory_bytes);
         let http = Arc::new(config.http.clone());

@@ -36,6 +36,8 @@ pub enum Step {
     Reading(String),
     Loading(Arc<Loading>),
     Replaying(Arc<Replay>),
+    /// A learner waits for its member's node.
+    CatchingUp,
 }
 
 impl Progress {
@@ -70,6 +72,7 @@ impl Step {
         let (step, done, total, took, unit) = match self {
             Step::Finding => ("finding the journal and the store", 0, 0, Duration::ZERO, ("", 1)),
             Step::Waiting(_) | Step::Refused(_) => ("waiting for the journal", 0, 0, Duration::ZERO, ("", 1)),
+            Step::CatchingUp => ("waiting for the node", 0, 0, Duration::ZERO, ("", 1)),
             Step::Reading(_) => ("reading the store", 0, 0, Duration::ZERO, ("", 1)),
             Step::Loading(it) => ("loading the checkpoint", it.loaded(), it.bytes, it.took(), ("MB", 1_000_000)),
             Step::Replaying(it) => {
@@ -100,6 +103,7 @@ impl fmt::Display for Step {
             Step::Reading(place) => write!(f, "reading the store in {place}"),
             Step::Loading(loading) => loading.fmt(f),
             Step::Replaying(replay) => replay.fmt(f),
+            Step::CatchingUp => f.write_str("waiting until this learner's node has caught up through its peer URL"),
         }
     }
 }

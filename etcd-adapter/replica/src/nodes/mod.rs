@@ -13,33 +13,44 @@
 //! step 4 has removed the node, step 3 cannot take effect. If step 2 names a node while step 4 runs, apply refuses
 //! the removal of the record, and the client must call again.
 //! Each step may be interrupted and repeated.
+//!
+//! No change depends on the call that began it. A member takes steps 2 and 3 whenever it runs, and the catalogue
+//! finishes a removal that it has recorded. Every member then removes the record that such a removal has left behind.
 
 mod roster;
+mod vote;
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use etcd_state::command::{Hello, HelloNode};
+use etcd_state::command::{Command, Hello, HelloNode};
 use etcd_state::mvcc::{Member, Refusal};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use journal_client::{Cluster, Error, Journal, ReadJournal, RemoteJournal};
+use parking_lot::Mutex;
 use proto::{JournalId, NodeId, Position};
 use tokio::time::{Instant, sleep};
 
+use crate::Replica;
 use crate::apply::Fatal;
 use crate::config::{Config, OwnNode, Source};
+use crate::env::Env;
 use crate::view::View;
 use roster::{Roster, Step};
+pub use vote::MissingVote;
 
 /// Pause between two steps of a change, which takes about 250 ms in all.
 const STEP_EVERY: Duration = Duration::from_millis(50);
 /// Time between two looks at the member list. A look asks no node.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// Time between two reads of the catalogue while the member list is unchanged. These reads find the changes that an
-/// operator has made with `journal members`.
+/// operator has made with `journal members`, and the removals that were left half done.
 const READ_EVERY: Duration = Duration::from_secs(10);
+/// How long a removal may stay half done before another member finishes it, because its call may still be under way.
+const FINISH_AFTER: Duration = Duration::from_secs(2);
 /// Pause after a step that failed.
 const RETRY: Duration = Duration::from_millis(250);
 /// A step that has failed for this long is logged. Shorter failures are elections, or the changes of other members.
@@ -49,9 +60,14 @@ const LOG_AFTER: Duration = Duration::from_secs(3);
 pub struct Nodes {
     cluster: Cluster,
     journal: Arc<dyn Journal>,
+    /// A member's own node comes first.
     endpoints: Vec<String>,
     /// Opened at its first use, because most plain adapters never need it.
     catalogue: OnceLock<RemoteJournal>,
+    /// Why the own node did not vote when it was last asked.
+    missing_vote: Mutex<Option<MissingVote>>,
+    /// The own node has left the journal to separate nodes, so the member needs no vote.
+    has_grown: AtomicBool,
 }
 
 /// Why a member's node has not left the journal.
@@ -72,7 +88,8 @@ impl Nodes {
             Source::Cluster(source) => source.endpoints.clone(),
             Source::Ephemeral => Vec::new(),
         };
-        Nodes { cluster, journal, endpoints, catalogue: OnceLock::new() }
+        let missing_vote = Mutex::new(config.node.map(|_| MissingVote::at_start()));
+        Nodes { cluster, journal, endpoints, catalogue: OnceLock::new(), missing_vote, has_grown: false.into() }
     }
 
     /// Prepares the node's part of the adapter's `Hello`, and adds the node to the journal if its member is new. Fails
@@ -105,40 +122,67 @@ impl Nodes {
         }
     }
 
-    /// Runs for ever, and makes the adapter's own node match its member's record.
-    pub async fn follow(self: Arc<Self>, own: OwnNode, view: View) {
-        let (mut failures, mut was_listed) = (Failures::default(), true);
-        // Any member's change counts, because a read also tells the journal's client about new nodes.
+    /// Runs for ever. Makes the adapter's own node match its member's record, and finishes the removals of all members.
+    pub async fn follow(self: Arc<Self>, own: OwnNode, replica: Arc<Replica>, env: Env) {
+        let (mut failures, mut was_listed, view) = (Failures::default(), true, &replica.view);
+        // Any member's change counts, because a read also tells the journal's client about new nodes. So does a change
+        // of the own vote, because the node may have been removed.
         let look = || {
             let of = |member: &Member| (member.node, member.learner, member.peer_urls.first().cloned());
-            view.with_state(|state| state.members().filter(|member| member.node.is_some()).map(of).collect::<Vec<_>>())
+            let members: Vec<_> =
+                view.with_state(|state| state.members().filter(|member| member.node.is_some()).map(of).collect());
+            (members, self.missing_vote.lock().as_ref().map(|missing| missing.trouble))
         };
         loop {
-            let seen = look();
-            if let Some(member) = view.with_state(|state| state.member_of("", Some(own.id)).cloned()) {
-                let roster = self.roster().await;
-                let is_listed = roster.as_ref().is_ok_and(|roster| roster.node(own.id).is_some());
-                match roster.map(|roster| roster.to_match(&member)) {
-                    Ok(Step::Done) => failures = Failures::default(),
-                    Ok(step) => {
-                        failures.pause_after(self.take(step).await.map_err(anyhow::Error::from)).await;
-                        continue;
-                    }
+            let (seen, members) = (look(), members_of(view));
+            if let Some(keep) = env.keep_peer_urls.clone() {
+                let urls = members.iter().flat_map(|member| member.peer_urls.clone()).collect();
+                env.drive.run(move || keep(urls)).await;
+            }
+            if let Some(member) = members.iter().find(|member| member.node == Some(own.id)) {
+                let roster = match self.roster().await {
+                    Ok(roster) => roster,
                     Err(error) => {
                         failures.pause_after(Err(error)).await;
                         continue;
                     }
+                };
+                let is_listed = roster.node(own.id).is_some();
+                self.has_grown.store(!is_listed && roster.has_separate_voter(), Ordering::Relaxed);
+                let step = roster.to_match(member);
+                if step != Step::Done {
+                    failures.pause_after(self.take(step).await.map_err(anyhow::Error::from)).await;
+                    continue;
                 }
-                if std::mem::replace(&mut was_listed, is_listed) && !is_listed && !own.is_retiring {
+                failures = Failures::default();
+                let has_left = std::mem::replace(&mut was_listed, is_listed) && !is_listed;
+                if has_left && roster.has_separate_voter() && !own.is_retiring {
                     tracing::warn!(
                         "this member's node has left the journal: remove the member, or set ETCD_JOURNAL_ENDPOINTS"
                     );
                 }
+                self.finish_removals(&members, &roster, &replica).await;
             }
             let until = Instant::now() + READ_EVERY;
             while Instant::now() < until && look() == seen {
                 sleep(LOOK_EVERY).await;
             }
+        }
+    }
+
+    /// Removes the records and the nodes that interrupted removals have left. `members` was read before `roster`, so a
+    /// node that is named there and not listed here was removed. The next read of the catalogue repeats a failed step.
+    async fn finish_removals(&self, members: &[Member], roster: &Roster, replica: &Replica) {
+        for member in members.iter().filter(|member| roster.is_half_removed(member)) {
+            sleep(FINISH_AFTER).await;
+            if replica.view.with_state(|state| state.member(member.id).is_some()) {
+                tracing::info!(member = %format_args!("{:x}", member.id), "removing a member whose node has left");
+                replica.proposer.submit(Command::MemberRemove { id: member.id, node: member.node });
+            }
+        }
+        // The local records may lack a member that was just added, so decide on a linearizable read.
+        if roster.to_remove_stray(members) != Step::Done && replica.reads.confirm().await.is_ok() {
+            let _ = self.take(roster.to_remove_stray(&members_of(&replica.view))).await;
         }
     }
 
@@ -176,14 +220,26 @@ impl Nodes {
         self.cluster.admin().status(&node.address).await.is_ok_and(|status| status.node_id == id.0 && status.ready)
     }
 
-    /// Whether the nodes of all voting members answer.
-    pub async fn do_voters_answer(&self) -> bool {
+    /// Returns once the member is no learner, or its node has caught up.
+    pub async fn wait_as_learner(&self, id: NodeId, replica: &Replica) {
+        while replica.is_learner() && !self.has_caught_up(id).await {
+            sleep(LOOK_EVERY).await;
+        }
+    }
+
+    /// Whether enough nodes of voting members answer now to add a member.
+    pub async fn may_add(&self, view: &View) -> bool {
         let Ok(roster) = self.roster().await else { return false };
-        let admin = self.cluster.admin();
-        for node in roster.nodes.iter().filter(|node| node.votes && node.is_of_member) {
-            if !admin.status(&node.address).await.is_ok_and(|status| status.node_id == node.id.0) {
-                return false;
-            }
+        let ((voters, needed), admin) = (roster.quorum_to_add(&members_of(view)), self.cluster.admin());
+        let mut answers = FuturesUnordered::new();
+        for node in voters {
+            let admin = &admin;
+            answers.push(async move { vote::counts(admin.status(&node.address).await, node.id) });
+        }
+        let mut answered = 0;
+        while answered < needed {
+            let Some(counts) = answers.next().await else { return false };
+            answered += usize::from(counts);
         }
         true
     }
@@ -226,6 +282,10 @@ impl Nodes {
         }
         bail!("no node with a current list of the nodes has answered")
     }
+}
+
+fn members_of(view: &View) -> Vec<Member> {
+    view.with_state(|state| state.members().cloned().collect())
 }
 
 /// A `Hello` that is only tried on the local state.

@@ -89,6 +89,37 @@ impl Roster {
         }
     }
 
+    /// Whether a node of `journal-server` votes. The operator may then remove the members' nodes and keep the members.
+    pub fn has_separate_voter(&self) -> bool {
+        self.nodes.iter().any(|node| node.votes && !node.is_of_member)
+    }
+
+    /// Whether only the record is left of a member's removal. The record must have been read before this roster.
+    pub fn is_half_removed(&self, member: &Member) -> bool {
+        !self.is_changing && !self.has_separate_voter() && member.node.is_some_and(|node| self.node(node).is_none())
+    }
+
+    /// The step that removes a node which joined while its member was being removed. The records must have been read
+    /// after this roster. Any member that has not started may be about to name such a node.
+    pub fn to_remove_stray(&self, members: &[Member]) -> Step {
+        let is_stray = |node: &&Node| {
+            let is_unrelated = |it: &Member| it.node.map_or(it.producer.is_some(), |own| own != node.id);
+            node.is_of_member && !node.votes && members.iter().all(is_unrelated)
+        };
+        self.nodes.iter().find(is_stray).map_or(Step::Done, |node| Step::Ask(Change::Remove { node: node.id }))
+    }
+
+    /// The nodes of the members that are listed as voters, and how many of them must answer before a member is added.
+    /// This is etcd's rule: they must be a majority also if the new member never votes, unless the cluster has one
+    /// voter. A voter that has not started counts as down.
+    pub fn quorum_to_add(&self, members: &[Member]) -> (Vec<&Node>, usize) {
+        let voters = || members.iter().filter(|member| !member.learner);
+        let nodes: Vec<&Node> = voters().filter_map(|member| self.node(member.node?)).collect();
+        let count = nodes.len() + voters().filter(|member| member.name.is_empty() && member.node.is_none()).count();
+        let needed = if count == 1 || self.has_separate_voter() { 0 } else { count.div_ceil(2) + 1 };
+        (nodes, needed)
+    }
+
     fn learner_at(&self, address: &str) -> Option<&Node> {
         self.nodes.iter().find(|node| node.address == address && !node.votes && node.is_of_member)
     }
@@ -159,6 +190,38 @@ mod tests {
         let unstarted = Member { node: None, ..voter };
         assert_eq!(roster(&[(OWN, false)], false).to_remove(&unstarted), remove);
         assert_eq!(roster(&[(OWN, true)], true).to_remove(&unstarted), Step::Done);
+    }
+
+    #[test]
+    fn a_member_goes_with_its_node_unless_a_separate_node_votes() {
+        let voter = member(&["https://b:1"], false);
+        assert!(roster(&[], false).is_half_removed(&voter));
+        assert!(!roster(&[], true).is_half_removed(&voter) && !roster(&[(OWN, true)], false).is_half_removed(&voter));
+        assert!(!roster(&[], false).is_half_removed(&Member { node: None, ..voter.clone() }));
+        let mut grown = roster(&[], false);
+        grown.nodes[0].is_of_member = false;
+        assert!(!grown.is_half_removed(&voter));
+    }
+
+    #[test]
+    fn a_learner_node_is_removed_once_no_member_can_name_it() {
+        let (roster, learner) = (roster(&[(OWN, false)], false), member(&["https://b:1"], true));
+        let first = Member { node: Some(NodeId(1)), ..member(&["https://a:1"], false) };
+        assert_eq!(roster.to_remove_stray(&[first.clone(), Member { node: None, ..learner.clone() }]), Step::Done);
+        assert_eq!(roster.to_remove_stray(&[first.clone(), learner]), Step::Done);
+        assert_eq!(roster.to_remove_stray(&[first]), Step::Ask(Change::Remove { node: OWN }));
+    }
+
+    #[test]
+    fn cl_2_an_addition_needs_the_majority_of_the_larger_cluster() {
+        let needed = |started: u64, unstarted: usize| {
+            let others: Vec<_> = (2..=started).map(|id| (NodeId(id), true)).collect();
+            let nodes = (1..=started).map(|id| Some(NodeId(id))).chain(vec![None; unstarted]);
+            let members: Vec<_> = nodes.map(|node| Member { node, ..Member::default() }).collect();
+            roster(&others, false).quorum_to_add(&members).1
+        };
+        assert_eq!([1, 2, 3, 4, 5].map(|voters| needed(voters, 0)), [0, 2, 3, 3, 4]);
+        assert_eq!(needed(2, 1), 3);
     }
 
     #[test]

@@ -70,9 +70,26 @@ fn members(members: Vec<StateMember>) -> Vec<Member> {
 }
 
 impl ClusterService {
-    /// The response header without a revision, as in etcd's Cluster service.
-    fn header(&self) -> Option<ResponseHeader> {
-        Some(self.0.header(0))
+    /// The response header without a revision, as in etcd's Cluster service. A forwarded client gets no member id,
+    /// because scripts take that id for the one of the member that they asked.
+    fn header(&self, client: &Credentials) -> Option<ResponseHeader> {
+        let header = self.0.header(0);
+        Some(ResponseHeader { member_id: if client.is_forwarded { 0 } else { header.member_id }, ..header })
+    }
+
+    /// Refuses a peer URL that the members' nodes could not connect to. This member's settings stand for those of all.
+    async fn check_can_reach(&self, client: &Credentials, urls: &[String]) -> Result<(), Status> {
+        let Shared { replica, config, .. } = &*self.0;
+        let has_peers = replica.view.with_state(|state| state.members().filter(|it| it.node.is_some()).count() > 1);
+        let needs_tls = urls.first().is_some_and(|url| url.starts_with("https://"));
+        if needs_tls && has_peers && replica.has_node() && config.peers.tls.is_none() {
+            self.0.check_root(client).await?;
+            return Err(Status::failed_precondition(
+                "the members could not connect to an https peer URL: first restart each of them with \
+                 --peer-cert-file, --peer-key-file and --peer-trusted-ca-file",
+            ));
+        }
+        Ok(())
     }
 
     /// Whether member `id` is the only running adapter, apart from learners. Removing that member would leave no
@@ -186,13 +203,13 @@ impl Cluster for ClusterService {
         let MemberAddRequest { peer_ur_ls: peer_urls, is_learner: learner } = request;
         check_urls(&peer_urls)?;
         self.0.check_root(&client).await?;
-        if self.0.config.limits.strict_members && !learner {
-            if !self.may_add_a_voter() {
+        if self.0.config.limits.strict_members {
+            if !learner && !self.may_add_a_voter() {
                 return Err(status::NOT_ENOUGH_STARTED.into());
             }
-            // As in etcd, a voter that is down must be removed before another is added, or the majority would grow.
-            if let Some(nodes) = self.0.replica.nodes.as_ref().filter(|_| self.0.config.node.is_some())
-                && timeout(NODE_WAIT_MAX, nodes.do_voters_answer()).await != Ok(true)
+            let replica = &self.0.replica;
+            if let Some(nodes) = replica.nodes.as_ref().filter(|_| replica.has_node())
+                && timeout(NODE_WAIT_MAX, nodes.may_add(&replica.view)).await != Ok(true)
             {
                 return Err(status::UNHEALTHY.into());
             }
@@ -200,7 +217,7 @@ impl Cluster for ClusterService {
         let learners_max = u32::try_from(self.0.config.limits.learners).unwrap_or(u32::MAX);
         let command = Command::MemberAdd { peer_urls, learner, learners_max };
         let (member, members) = self.change(&client, command, bytes).await?;
-        Ok(Response::new(MemberAddResponse { header: self.header(), member, members }))
+        Ok(Response::new(MemberAddResponse { header: self.header(&client), member, members }))
     }
 
     async fn member_remove(
@@ -216,7 +233,7 @@ impl Cluster for ClusterService {
         }
         let node = self.remove_node(id).await?;
         let (_, members) = self.change(&client, Command::MemberRemove { id, node }, 0).await?;
-        Ok(Response::new(MemberRemoveResponse { header: self.header(), members }))
+        Ok(Response::new(MemberRemoveResponse { header: self.header(&client), members }))
     }
 
     async fn member_update(
@@ -227,8 +244,9 @@ impl Cluster for ClusterService {
         let request = request.into_inner();
         let bytes = request.encoded_len();
         let MemberUpdateRequest { id, peer_ur_ls: peer_urls } = request;
+        self.check_can_reach(&client, &peer_urls).await?;
         let (_, members) = self.change(&client, Command::MemberUpdate { id, peer_urls }, bytes).await?;
-        Ok(Response::new(MemberUpdateResponse { header: self.header(), members }))
+        Ok(Response::new(MemberUpdateResponse { header: self.header(&client), members }))
     }
 
     async fn member_list(&self, request: Request<MemberListRequest>) -> Result<Response<MemberListResponse>, Status> {
@@ -238,14 +256,15 @@ impl Cluster for ClusterService {
         }
         self.0.check_known(&client).await?;
         let state_members = self.0.replica.view.published(|state| state.members().cloned().collect()).await;
-        Ok(Response::new(MemberListResponse { header: self.header(), members: members(state_members) }))
+        Ok(Response::new(MemberListResponse { header: self.header(&client), members: members(state_members) }))
     }
 
     async fn member_promote(
         &self,
         request: Request<MemberPromoteRequest>,
     ) -> Result<Response<MemberPromoteResponse>, Status> {
-        let promoted = self.promote(&Credentials::of(&request), request.into_inner().id).await;
+        let client = Credentials::of(&request);
+        let promoted = self.promote(&client, request.into_inner().id).await;
         let metrics = &self.0.metrics;
         match &promoted {
             Ok(_) => metrics.promotions.add(1),
@@ -255,6 +274,6 @@ impl Cluster for ClusterService {
             }
         }
         let members = promoted?;
-        Ok(Response::new(MemberPromoteResponse { header: self.header(), members }))
+        Ok(Response::new(MemberPromoteResponse { header: self.header(&client), members }))
     }
 }

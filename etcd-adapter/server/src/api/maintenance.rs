@@ -36,6 +36,20 @@ impl MaintenanceService {
         Some(self.0.header(self.0.replica.view.revision()))
     }
 
+    /// An alarm of the type `NONE`, unless the member that the client asked is known to have the vote that it needs.
+    /// `etcdctl endpoint health` only reads a key and lists the alarms, so nothing else can fail it while the member
+    /// serves. The alarm is not in the replicated state, and refuses no call.
+    fn vote_alarm(&self, client: &Credentials) -> Option<AlarmMember> {
+        let replica = &self.0.replica;
+        let member_id = if client.is_forwarded {
+            // The member's id is unknown here. With 0, etcd's client would repeat `alarm disarm` without end.
+            replica.has_node().then_some(u64::MAX)?
+        } else {
+            replica.missing_vote().and(replica.member_id.get().copied())?
+        };
+        Some(AlarmMember { member_id, alarm: AlarmType::None.into() })
+    }
+
     /// The hash of all rows up to a revision. It is computed concurrently with apply and in bounded memory.
     async fn hash_kv(&self, requested: Revision) -> Result<KvHash, Status> {
         let view = &self.0.replica.view;
@@ -146,7 +160,10 @@ impl Maintenance for MaintenanceService {
                 }
             }
         };
-        let alarms = alarms.into_iter().map(alarm_member).collect();
+        let mut alarms: Vec<_> = alarms.into_iter().map(alarm_member).collect();
+        if action.is_none() && kind.is_none() {
+            alarms.extend(self.vote_alarm(&client));
+        }
         Ok(Response::new(AlarmResponse { header: self.header(), alarms }))
     }
 
@@ -167,6 +184,8 @@ impl Maintenance for MaintenanceService {
         let has_leader = shared.replica.has_leader();
         let applied = shared.replica.view.applied();
         let tail = shared.replica.reads.last_answer().map_or(applied, |answer| answer.tail.max(applied));
+        let mut errors = errors(has_leader, &alarms);
+        errors.extend(shared.replica.missing_vote().map(|missing| missing.to_string()));
         Ok(Response::new(StatusResponse {
             header: self.header(),
             version: VERSION.into(),
@@ -175,7 +194,7 @@ impl Maintenance for MaintenanceService {
             raft_index: tail.0.saturating_sub(1),
             raft_term: shared.raft_term(),
             raft_applied_index: applied.0.saturating_sub(1),
-            errors: errors(has_leader, &alarms),
+            errors,
             db_size_in_use: size,
             is_learner: shared.replica.is_learner(),
             storage_version: STORAGE_VERSION.into(),

@@ -38,6 +38,8 @@ pub struct Health {
     pub data_directory: Option<Arc<dyn DataDirectory>>,
     /// The store, while it is handed out without a journal.
     pub offline: Mutex<Weak<Shared>>,
+    /// The adapter belongs to a member with a node.
+    pub has_node: bool,
     /// Set once clients can be served.
     pub shared: OnceLock<Arc<Shared>>,
 }
@@ -98,6 +100,7 @@ impl Health {
                     (Trouble::TIER_USAGE, !capacity::nearly_used(shared).is_empty()),
                     (Trouble::NO_STANDBY, has_journal && stats.is_some_and(|stats| stats.standby_adapters == 0)),
                 ]);
+                all.extend(shared.replica.missing_vote().map(|missing| (missing.trouble, true)));
             }
         }
         all.into_iter().filter_map(|(trouble, is_there)| is_there.then_some(trouble)).collect()
@@ -112,6 +115,7 @@ impl HealthSource for Health {
             return match check {
                 Check::Applying | Check::NoSpaceAlarm | Check::CorruptAlarm | Check::NonLearner => Ok(()),
                 Check::SerializableRead | Check::Level => Ok(()),
+                Check::Vote if !self.has_node => Ok(()),
                 _ => {
                     let step = self.progress.step();
                     Err(format!("{}: {step}", step.trouble()))
@@ -176,6 +180,7 @@ impl HealthSource for Health {
                     Ok(())
                 }
             }
+            Check::Vote => shared.replica.missing_vote().map_or(Ok(()), |missing| Err(missing.to_string())),
             Check::Leader => {
                 if shared.replica.has_leader() {
                     Ok(())

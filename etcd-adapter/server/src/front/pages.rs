@@ -3,8 +3,9 @@
 //! of adapters.
 //!
 //! Formats and texts are etcd's, because probes and dashboards parse them. `/livez` fails only if a restart would help.
-//! `/readyz` passes if clients may be sent to this adapter. While authentication is enabled, the pages show key
-//! prefixes only to root. They change nothing, except for `POST /adapter/level?to=N`, which raises the feature level.
+//! `/readyz` passes if clients may be sent to this adapter, and the next machine may be restarted. While authentication
+//! is enabled, the pages show key prefixes only to root. They change nothing, except for `POST /adapter/level?to=N`,
+//! which raises the feature level.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -62,6 +63,8 @@ pub enum Check {
     /// The journal answers, and apply has caught up with the journal.
     LinearizableRead,
     NonLearner,
+    /// The member's own node votes, if the member has a node and is listed as a voter.
+    Vote,
     /// The journal has a leader that answers.
     Leader,
     NoSpaceAlarm,
@@ -77,6 +80,7 @@ impl Check {
             Check::Level => "level",
             Check::LinearizableRead => "linearizable_read",
             Check::NonLearner => "non_learner",
+            Check::Vote => "vote",
             Check::Leader => "leader",
             Check::NoSpaceAlarm => "nospace_alarm",
             Check::CorruptAlarm => "corrupt_alarm",
@@ -92,6 +96,7 @@ const READY: &[Check] = &[
     Check::NonLearner,
     Check::Applying,
     Check::Level,
+    Check::Vote,
 ];
 
 /// All pages of one adapter. Cheap to clone.
@@ -258,10 +263,14 @@ impl Pages {
             return "RAFT NO LEADER".into();
         }
         let read = if serializable { Check::SerializableRead } else { Check::LinearizableRead };
-        match self.source.check(read).await {
-            Ok(()) => String::new(),
-            Err(why) => format!("RANGE ERROR:{why}"),
+        if let Err(why) = self.source.check(read).await {
+            return format!("RANGE ERROR:{why}");
         }
+        // Older kubeadm uses the serializable page as its liveness probe, and a restart brings no vote back.
+        if !serializable && let Err(why) = self.source.check(Check::Vote).await {
+            return format!("NO VOTE:{why}");
+        }
+        String::new()
     }
 }
 

@@ -1,0 +1,106 @@
+//! A member is healthy only if the next machine may be restarted.
+
+use std::process::Command;
+
+use local_cluster::Deployment;
+use local_cluster::members::Member;
+use proto::etcd::AlarmRequest;
+use proto::etcd::maintenance_client::MaintenanceClient;
+
+use crate::operator::*;
+
+fn run(program: &str, args: &[&str]) {
+    assert!(Command::new(program).args(args).status().unwrap().success());
+}
+
+/// Waits until every health check reports the trouble, while the member stays live and serves. Returns its advice.
+async fn wait_without_vote(member: &Member, trouble: &str) -> String {
+    let shows = async |path, status, text: &str| {
+        member.page(path).await.is_ok_and(|page| page.status == status && page.body.contains(text))
+    };
+    let mut errors = String::new();
+    let reports = async || {
+        errors = try_status(member).await.map(|status| status.errors.concat()).unwrap_or_default();
+        // `etcdctl endpoint health` fails if any alarm is listed.
+        let alarms = MaintenanceClient::new(member.channel()).alarm(AlarmRequest::default()).await;
+        errors.starts_with(trouble)
+            && alarms.is_ok_and(|answer| answer.get_ref().alarms.len() == 1)
+            && shows("/readyz", 503, &format!("[-]vote failed: {trouble}")).await
+            && shows("/health", 503, &format!("NO VOTE:{trouble}")).await
+            && shows("/metrics", 200, &format!("adapter_trouble{{trouble=\"{trouble}\"}} 1")).await
+            && shows("/livez", 200, "ok").await
+            && shows("/health?serializable=true", 200, "true").await
+            && member.client().put("without a vote", trouble.to_owned()).await.is_ok()
+    };
+    member.wait_until(&format!("reporting {trouble}"), reports).await.unwrap();
+    errors
+}
+
+#[tokio::test]
+async fn a_member_without_a_vote_serves_but_is_not_ready() {
+    let members = Deployment::members(3).start().await.unwrap();
+    let (member, other, writer) = (&members[0], &members[1], members.record());
+    let (id, other_id) = (listed_id(member).await, listed_id(other).await);
+
+    let node = member.child("node").unwrap().to_string();
+    run("kill", &["-STOP", &node]);
+    wait_without_vote(member, "node-down").await;
+    other.wait_ready().await.unwrap();
+    run("kill", &["-CONT", &node]);
+    member.wait_ready().await.unwrap();
+
+    // The directory is put back from a copy. Only a leader that has seen the lost entries acknowledged detects that, so
+    // repeat it if an election came between.
+    let (data, copy) = (member.data_dir().display().to_string(), members.path("copy"));
+    member.stop().await.unwrap();
+    run("cp", &["-a", &data, &copy]);
+    let mut is_quarantined = false;
+    while !is_quarantined {
+        writer.wait_for_write(other).await.unwrap();
+        member.restart().await.unwrap();
+        member.stop().await.unwrap();
+        member.wipe().unwrap();
+        run("cp", &["-a", &copy, &data]);
+        member.start().unwrap();
+        let has_settled = async || {
+            let Some(status) = node_status(member).await else { return false };
+            is_quarantined = status.troubles.concat().contains("node-quarantined");
+            is_quarantined || status.ready
+        };
+        member.wait_until("quarantined or ready", has_settled).await.unwrap();
+    }
+    let advice = wait_without_vote(member, "node-quarantined").await;
+    assert!(advice.ends_with("remove this member and add it again"), "{advice}");
+    let is_refused = async || try_remove(other, other_id).await.unwrap_err().message().ends_with("unhealthy cluster");
+    other.wait_until("refusing to leave the quarantined node a deciding vote", is_refused).await.unwrap();
+
+    remove(other, id).await;
+    member.wipe().unwrap();
+    add(other, member, false).await;
+    member.set_flag("initial-cluster-state", "existing");
+    member.restart().await.unwrap();
+    let node = node_status(member).await.unwrap();
+    assert!(node.groups.iter().all(|group| group.voters.contains(&node.node_id)), "ready without a vote: {node:?}");
+    writer.check(&members).await.unwrap();
+}
+
+/// The supervisor accepts the connections to its node, so a member that starts could not reach that node.
+#[tokio::test]
+async fn the_node_of_a_frozen_supervisor_stops_leading() {
+    let members = Deployment::members(3).start().await.unwrap();
+    let (frozen, other, writer) = (&members[0], &members[1], members.record());
+    let (admin, node) = (journal(frozen), node_status(frozen).await.unwrap());
+    for group in &node.groups {
+        let moved = async || admin.transfer_leader(group.id(), Some(proto::NodeId(node.node_id))).await.is_ok();
+        frozen.wait_until("leading", moved).await.unwrap();
+    }
+    run("kill", &["-STOP", &frozen.pid().unwrap().to_string()]);
+    other.restart().await.unwrap();
+    wait_without_vote(frozen, "supervisor-hangs").await;
+    let is_led =
+        async || node_status(other).await.is_some_and(|it| it.groups.iter().all(|it| it.leader != node.node_id));
+    other.wait_until("led by another node", is_led).await.unwrap();
+    frozen.send(local_cluster::Signal::Continue);
+    members.wait_ready().await.unwrap();
+    writer.check(&members).await.unwrap();
+}

@@ -1,0 +1,166 @@
+//! Health of a member's own vote. Installers take a healthy member as leave to restart the next machine, so a member
+//! that is listed as a voter is healthy only while its node votes.
+//!
+//! Only the health checks ask for this. The adapter serves its clients through the other nodes meanwhile, and stays
+//! live, because a restart gives no node its vote back.
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use journal_client::{Error, NodeStatus};
+use proto::{JournalId, NodeId, Trouble};
+use tokio::time::{Instant, sleep};
+
+use super::{LOG_AFTER, LOOK_EVERY, Nodes};
+use crate::Replica;
+use crate::failover::supervisor_stats;
+
+/// Time between two questions to the own node. The node updates its own readiness at the same rate.
+const ASK_EVERY: Duration = Duration::from_millis(500);
+/// How long a node may know no leader although the journal answers, before its vote counts as missing. This is longer
+/// than a node needs to learn the result of an election, so another node's failure makes no member unready.
+const ELECTION_MAX: Duration = Duration::from_secs(2);
+
+/// Why a member's node does not vote, and what to do.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MissingVote {
+    pub trouble: Trouble,
+    why: String,
+}
+
+impl fmt::Display for MissingVote {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: this member's node {}", self.trouble, self.why)
+    }
+}
+
+impl MissingVote {
+    pub(super) fn at_start() -> MissingVote {
+        MissingVote { trouble: Trouble::STARTING, why: "has not answered yet: wait".into() }
+    }
+
+    /// Classifies the answer of the member's node. `None` if the node votes in the catalogue and in `journal`.
+    fn of(answer: &Result<NodeStatus, Error>, journal: JournalId, supervisor_hangs: bool) -> Option<MissingVote> {
+        const FOR_GOOD: &str = "and cannot vote again: remove this member and add it again";
+        let missing = |trouble, why: String| Some(MissingVote { trouble, why });
+        let status = match answer {
+            Ok(status) => status,
+            Err(error) => return missing(Trouble::NODE_DOWN, format!("does not answer: read the log ({error})")),
+        };
+        let votes_in = |id| status.group(id).is_some_and(|group| group.voters.contains(&status.node_id));
+        let troubles = status.troubles.join("; ");
+        if has_trouble(status, Trouble::NODE_QUARANTINED) {
+            missing(Trouble::NODE_QUARANTINED, format!("lost entries that it had acknowledged, {FOR_GOOD}"))
+        } else if status.removed {
+            missing(Trouble::NODE_REMOVED, format!("has left the journal, {FOR_GOOD}"))
+        } else if supervisor_hangs {
+            let why = "gets no new connections, because the supervisor hangs: restart this member";
+            missing(Trouble::SUPERVISOR_HANGS, why.into())
+        } else if has_trouble(status, Trouble::NO_LEADER) || has_trouble(status, Trouble::NO_MAJORITY) {
+            let why = format!("follows no leader: check that the other members can reach its peer URL ({troubles})");
+            missing(Trouble::NO_LEADER, why)
+        } else if !status.ready {
+            missing(Trouble::FOLLOWER_BEHIND, format!("is not ready to vote: wait, or act on its reason ({troubles})"))
+        } else if !votes_in(JournalId::SYSTEM) || !votes_in(journal) {
+            missing(Trouble::FOLLOWER_BEHIND, "does not vote yet: wait until it has caught up".into())
+        } else {
+            None
+        }
+    }
+}
+
+fn has_trouble(status: &NodeStatus, trouble: Trouble) -> bool {
+    status.troubles.iter().any(|text| text.starts_with(&format!("{trouble}:")))
+}
+
+/// Whether the answer comes from this node, and the node can help to commit entries.
+pub(super) fn counts(answer: Result<NodeStatus, Error>, id: NodeId) -> bool {
+    answer.is_ok_and(|status| status.node_id == id.0 && !has_trouble(&status, Trouble::NODE_QUARANTINED))
+}
+
+impl Replica {
+    /// Whether this adapter belongs to a member whose node is, or will be, a node of the journal.
+    pub fn has_node(&self) -> bool {
+        self.config.node.is_some() && self.nodes.as_ref().is_some_and(|nodes| !nodes.has_grown.load(Ordering::Relaxed))
+    }
+
+    /// Why this member has no vote, although it is listed as a voter. `None` for an adapter that needs no vote.
+    pub fn missing_vote(&self) -> Option<MissingVote> {
+        let missing = self.nodes.as_ref()?.missing_vote.lock().clone();
+        missing.filter(|_| self.has_node() && !self.is_learner())
+    }
+}
+
+impl Nodes {
+    /// Runs for ever, and keeps [`Replica::missing_vote`] up to date. `journal` is the adapter's journal.
+    pub async fn watch_vote(self: Arc<Self>, journal: JournalId, replica: Arc<Replica>) {
+        let (admin, Some(address)) = (self.cluster.admin(), self.endpoints.first()) else { return };
+        let (mut doubted_since, mut missing_since, mut logged) = (Instant::now(), Instant::now(), None);
+        loop {
+            if !replica.has_node() {
+                sleep(ASK_EVERY).await;
+                continue;
+            }
+            let mut answer = admin.status(address).await;
+            if answer.is_err() {
+                // One timeout may only mean that this machine has stalled.
+                answer = admin.status(address).await;
+            }
+            let found = MissingVote::of(&answer, journal, supervisor_stats::is_silent());
+            let trouble = found.as_ref().map(|found| found.trouble);
+            // Both troubles also appear for a moment without a fault of this member: after an election or a pause.
+            let is_doubtful = matches!(trouble, Some(Trouble::NO_LEADER | Trouble::SUPERVISOR_HANGS))
+                && self.missing_vote.lock().is_none();
+            if !is_doubtful || replica.has_lost_journal() {
+                doubted_since = Instant::now();
+            }
+            if !is_doubtful || doubted_since.elapsed() >= ELECTION_MAX {
+                *self.missing_vote.lock() = found;
+            }
+            let Some(missing) = replica.missing_vote() else {
+                (missing_since, logged) = (Instant::now(), None);
+                sleep(ASK_EVERY).await;
+                continue;
+            };
+            if missing_since.elapsed() >= LOG_AFTER && logged.replace(missing.trouble) != Some(missing.trouble) {
+                tracing::warn!(trouble = %missing.trouble, "this member is not ready, because it has no vote: {missing}");
+            }
+            let leads = answer.is_ok_and(|status| status.groups.iter().any(|group| group.leads()));
+            if leads && missing.trouble == Trouble::SUPERVISOR_HANGS {
+                // The supervisor accepts the node's connections, so a member that restarts now could not reach this
+                // leader. The node stays a follower, because the majority may need it. A failed transfer is repeated.
+                let _ = admin.transfer_all_leaders(address, None).await;
+                sleep(ELECTION_MAX).await;
+            }
+            // Ask often only at first, so that a start ends soon, and an overloaded node gets no more work.
+            sleep(if logged.is_none() { LOOK_EVERY } else { ASK_EVERY }).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::journal::{GroupStatus, JournalInfo};
+
+    use super::*;
+
+    #[test]
+    fn a_node_votes_only_once_it_is_a_ready_voter_of_both_groups() {
+        let group = |id, voters: &[u64]| GroupStatus {
+            journal: Some(JournalInfo { id, ..JournalInfo::default() }),
+            voters: voters.to_vec(),
+            ..GroupStatus::default()
+        };
+        let trouble = |ready, system: &[u64], journal: &[u64]| {
+            let groups = vec![group(JournalId::SYSTEM.0, system), group(7, journal)];
+            let status = NodeStatus { node_id: 2, ready, groups, ..NodeStatus::default() };
+            MissingVote::of(&Ok(status), JournalId(7), false).map(|missing| missing.trouble)
+        };
+        assert_eq!(trouble(true, &[1, 2], &[1, 2]), None);
+        for found in [trouble(false, &[1, 2], &[1, 2]), trouble(true, &[1], &[1, 2]), trouble(true, &[1, 2], &[1])] {
+            assert_eq!(found, Some(Trouble::FOLLOWER_BEHIND));
+        }
+    }
+}
