@@ -15,7 +15,7 @@ use anyhow::{Context, ensure};
 use async_trait::async_trait;
 use etcd_replica::apply::Fatal;
 use etcd_replica::config::request_bytes_max;
-use etcd_replica::env::Env as AdapterEnv;
+use etcd_replica::env::{Env as AdapterEnv, KeepPeerUrls};
 use etcd_replica::process::store_space;
 use etcd_server::front::passed;
 use etcd_server::program;
@@ -98,9 +98,14 @@ async fn run_adapter(settings: Settings, plan: AdapterPlan) -> anyhow::Result<()
     if settings.archive.is_some() {
         other_metrics.insert(metrics::ARCHIVER_PATH, metrics::reader(archiver));
     }
-    let nodes = Arc::new(Nodes { peers, own, address: settings.address.clone(), directory });
+    let nodes = Arc::new(Nodes { peers, own, address: settings.address.clone(), directory: directory.clone() });
+    let keep_peer_urls: Option<KeepPeerUrls> = Some(Arc::new(move |urls| {
+        if let Err(error) = directory.keep_plain_peers(&urls) {
+            tracing::warn!("cannot record which peers have no TLS: {error:#}");
+        }
+    }));
     let own_cluster = own_cluster(&settings);
-    let env = AdapterEnv { connector: Some(nodes), own_cluster, other_metrics, ..Default::default() };
+    let env = AdapterEnv { connector: Some(nodes), own_cluster, other_metrics, keep_peer_urls, ..Default::default() };
     adapter_process::run(plan.config(&settings), env).await
 }
 

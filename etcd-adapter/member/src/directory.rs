@@ -5,6 +5,7 @@
 //! ```text
 //! member/snap            the guard file: a regular file where etcd needs a directory, so that stock etcd exits
 //! member/member.json     the record: how this member came to its journal
+//! member/plain-peers     the addresses of the members whose peer URLs have no TLS
 //! member/journal/        the node's data directory (WAL-DIR/journal with --wal-dir)
 //! member/adapter/        the adapter's store (or ETCD_STORE_DIR)
 //! member/snap.etcd/      etcd's `snap` directory, while the guard file has its place
@@ -20,18 +21,20 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use etcd_replica::config;
 use journal_log::disk::real::RealFs;
 use journal_server::identity::{NodeFile, NodeFileError};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::settings::Settings;
+use super::settings::{Settings, address_of};
 
 const GUARD_FILE: &str = "snap";
 /// etcd's `snap` directory while the guard file is set.
 pub const ETCD_SNAP: &str = "snap.etcd";
 const RECORD: &str = "member.json";
+const PLAIN_PEERS: &str = "plain-peers";
 
 const GUARD_TEXT: &str = "\
 This member keeps its data in a journal, which stock etcd cannot read. This file has the place of etcd's directory
@@ -158,7 +161,23 @@ impl Directory {
     }
 
     pub fn remove_record(&self) -> anyhow::Result<()> {
+        self.remove(PLAIN_PEERS)?;
         self.remove(RECORD)
+    }
+
+    /// The addresses of the members whose peer URLs have no TLS. Empty if the file cannot be read, which is safe.
+    pub fn plain_peers(&self) -> Vec<String> {
+        self.read(PLAIN_PEERS).ok().flatten().unwrap_or_default()
+    }
+
+    /// Records those of the members' peer URLs that have no TLS. A directory that was emptied stays empty.
+    pub fn keep_plain_peers(&self, urls: &[String]) -> anyhow::Result<()> {
+        let plain = urls.iter().filter_map(|url| address_of(&config::url(url).ok().filter(|url| !url.tls)?).ok());
+        let plain: Vec<String> = plain.collect();
+        if plain == self.plain_peers() || !self.member.join(RECORD).exists() {
+            return Ok(());
+        }
+        self.write(PLAIN_PEERS, &plain)
     }
 
     /// Reads the JSON file `member/NAME`. `None` if there is no such file.

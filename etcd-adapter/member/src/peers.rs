@@ -46,6 +46,7 @@ pub struct Peers {
     server: Option<Arc<Certificates>>,
     client: Option<Arc<Reloading<ClientConfig, FrontTls>>>,
     checks_address: bool,
+    directory: Directory,
     tcp: TcpConnector,
 }
 
@@ -64,6 +65,7 @@ impl Peers {
             server: certificates(server.as_ref())?,
             client: client.map(|tls| Reloading::new(tls, FrontTls::client_config)).transpose()?.map(Arc::new),
             checks_address: settings.checks_peer_address,
+            directory: Directory::of(settings),
             tcp: TcpConnector::new(None, true)?.with_local_address(settings.config.peers.local_address),
         }))
     }
@@ -106,10 +108,21 @@ impl Peers {
 
 #[async_trait]
 impl Connector for Peers {
+    /// A node knows only addresses, and the members' schemes differ while an operator turns on TLS. So a member that
+    /// has a certificate tries TLS first. A member whose own URL has TLS falls back to plain text only for a peer that
+    /// is listed without TLS, because an attacker could otherwise take any peer's place by failing the handshake.
     async fn connect(&self, address: &str) -> io::Result<Box<dyn Io>> {
-        let scheme = self.own_url.text.split_once("://").map_or("http", |(scheme, _)| scheme);
-        let url = config::url(&format!("{scheme}://{address}")).map_err(io::Error::other)?;
-        self.open(&url, Some(NODE_PROTOCOL)).await
+        let scheme = self.own_url.text.split_once("://").map_or("http", |(scheme, _)| scheme.trim_end_matches('s'));
+        let url = |tls: &str| config::url(&format!("{scheme}{tls}://{address}")).map_err(io::Error::other);
+        if self.own_url.tls || self.client.is_some() {
+            let secured = self.open(&url("s")?, Some(NODE_PROTOCOL)).await;
+            let (directory, address) = (self.directory.clone(), address.to_owned());
+            let is_listed_plain = move || directory.plain_peers().contains(&address);
+            if secured.is_ok() || (self.own_url.tls && !tokio::task::spawn_blocking(is_listed_plain).await?) {
+                return secured;
+            }
+        }
+        self.open(&url("")?, Some(NODE_PROTOCOL)).await
     }
 }
 

@@ -91,7 +91,7 @@ pub struct Settings {
     pub data_dir: PathBuf,
     pub wal_dir: Option<PathBuf>,
     pub listen_peer: Vec<Url>,
-    /// The first of `--initial-advertise-peer-urls`. All nodes are reached with the scheme of this URL.
+    /// The first of `--initial-advertise-peer-urls`.
     pub peer_url: Url,
     /// The address of `peer_url`.
     pub address: String,
