@@ -13,6 +13,7 @@ use proto::etcd::{
 use crate::operator::*;
 
 const REMOVED: &str = "this member was removed from the cluster";
+const UNHEALTHY: &str = "etcdserver: unhealthy cluster";
 
 async fn start(count: usize) -> Deployment {
     Deployment::members(count).start().await.unwrap()
@@ -124,6 +125,19 @@ async fn a_join_can_be_given_up_at_each_step() {
 
     let id = add(&first, &new, true).await;
     new.start_as(Program::Ours).unwrap();
+    wait_for_id(&new, id).await;
+    // The learner's node cannot catch up while it listens at another port.
+    new.stop().await.unwrap();
+    let announced = || new.log_text().matches("ready to serve client requests").count();
+    let before = announced();
+    new.set_flag("listen-peer-urls", &format!("http://{}", members.free_address()));
+    new.start().unwrap();
+    let waits = async || new.page("/readyz").await.is_ok_and(|page| page.body.contains("node has caught up"));
+    new.wait_until("waiting for its node", async || waits().await || announced() > before).await.unwrap();
+    assert_eq!(announced(), before);
+    new.stop().await.unwrap();
+    new.set_flag("listen-peer-urls", &new.peer_url());
+    new.start().unwrap();
     promote(&first, id).await;
     remove(&first, id).await;
     new.wipe().unwrap();
@@ -133,20 +147,69 @@ async fn a_join_can_be_given_up_at_each_step() {
 
 /// The test takes the first step of a removal itself, and kills the adapters before the second.
 #[tokio::test]
-async fn an_interrupted_removal_is_finished_by_the_next_call() {
+async fn an_interrupted_removal_finishes_by_itself() {
     let members = start(2).await;
     let (leaving, staying, writer) = (&members[0], &members[1], members.record());
-    let (id, node) = (listed_id(leaving).await, NodeId(node_status(leaving).await.unwrap().node_id));
+    let node = NodeId(node_status(leaving).await.unwrap().node_id);
     let admin = journal(staying);
     let asked = async || admin.change_members(Change::Remove { node }).await.is_ok();
     staying.wait_until("removing the node", asked).await.unwrap();
     members.iter().for_each(|member| member.kill_child("child").unwrap());
-    writer.wait_for_write(leaving).await.unwrap();
-    assert!(!is_unlisted(staying, id).await);
-    remove(staying, id).await;
-    leaving.wipe().unwrap();
     wait_for_voters(&[staying]).await;
+    leaving.wait_end().await.unwrap();
     writer.check(&members[1..]).await.unwrap();
+}
+
+/// The stopped member leads nothing, so the call reaches the journal while that member's last report is still recent.
+#[tokio::test]
+async fn cl_2_3_no_member_is_removed_or_added_just_after_a_stop() {
+    let members = start(3).await;
+    let mut by_role = Vec::new();
+    for member in members.iter() {
+        let leads = node_status(member).await.unwrap().groups.iter().any(|group| group.leads());
+        by_role.push((leads, member, listed_id(member).await));
+    }
+    by_role.sort_by_key(|(leads, ..)| *leads);
+    let [(_, stopped, stopped_id), (_, other, id), (_, asked, _)] = by_role[..] else { unreachable!("three members") };
+    let writer = members.record();
+    stopped.kill9();
+    let is_refused = async || try_remove(asked, id).await.unwrap_err().message() == UNHEALTHY;
+    asked.wait_until("refusing the removal", is_refused).await.unwrap();
+    assert_eq!(node_status(asked).await.unwrap().members.len(), 3);
+    let learner = MemberAddRequest { peer_ur_ls: vec!["http://127.0.0.1:1".into()], is_learner: true };
+    assert_eq!(cluster(asked).member_add(learner).await.unwrap_err().message(), UNHEALTHY);
+    writer.wait_for_write(other).await.unwrap();
+    remove(asked, stopped_id).await;
+    wait_for_voters(&[asked, other]).await;
+    writer.check(&[asked.clone(), other.clone()]).await.unwrap();
+}
+
+/// etcd's procedure. While one member is stopped, each write needs both others, whose schemes may differ.
+#[tokio::test]
+async fn peer_tls_is_turned_on_one_member_after_the_other() {
+    let members = Deployment::members(3).tls().prepare().await.unwrap();
+    let set_peer_url = |member: &Member, url: &str| {
+        member.set_flag("listen-peer-urls", url);
+        member.set_flag("initial-advertise-peer-urls", url);
+    };
+    for member in members.iter() {
+        set_peer_url(member, &member.peer_url().replace("https", "http"));
+        member.set_flag("initial-cluster", &members.initial_cluster().replace("https", "http"));
+    }
+    members.start().await.unwrap();
+    let writer = members.record();
+    for (number, member) in members.iter().enumerate() {
+        let update = MemberUpdateRequest { id: id_of(member).await, peer_ur_ls: vec![member.peer_url()] };
+        let updated = async || cluster(member).member_update(update.clone()).await.is_ok();
+        member.wait_until("updating the member", updated).await.unwrap();
+        member.stop().await.unwrap();
+        for other in [1, 2] {
+            writer.wait_for_write(&members[(number + other) % 3]).await.unwrap();
+        }
+        set_peer_url(member, &member.peer_url());
+        member.restart().await.unwrap();
+    }
+    writer.check(&members).await.unwrap();
 }
 
 /// At first the wiped member keeps its old flags, as a static pod does.
@@ -167,9 +230,11 @@ async fn a_wiped_member_is_refused_until_it_is_added_again() {
     second.wait_until("missing the wiped node", is_missed).await.unwrap();
     let is_missed = async || node_status(third).await.is_some_and(|it| it.members.iter().any(|it| !it.reachable));
     third.wait_until("missing the wiped node", is_missed).await.unwrap();
-    assert_eq!(try_remove(second, third_id).await.unwrap_err().message(), "etcdserver: unhealthy cluster");
+    assert_eq!(try_remove(second, third_id).await.unwrap_err().message(), UNHEALTHY);
     let fourth = MemberAddRequest { peer_ur_ls: vec!["http://127.0.0.1:1".into()], is_learner: false };
-    assert_eq!(cluster(second).member_add(fourth).await.unwrap_err().message(), "etcdserver: unhealthy cluster");
+    assert_eq!(cluster(second).member_add(fourth).await.unwrap_err().message(), UNHEALTHY);
+    let secured = MemberUpdateRequest { id: third_id, peer_ur_ls: vec![third.peer_url().replace("http", "https")] };
+    assert!(cluster(second).member_update(secured).await.unwrap_err().message().contains("--peer-cert-file"));
 
     remove(second, id).await;
     add(second, wiped, false).await;
