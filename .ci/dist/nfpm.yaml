@@ -23,6 +23,11 @@ scripts:
 contents:
   - {src: bin/*, dst: /usr/bin/}
   - {src: deploy/*.service, dst: /usr/lib/systemd/system/}
+  - {src: deploy/store.mount, dst: '/usr/lib/systemd/system/run-etcd\x2dadapter.mount'}
+  # Mounted at each boot, because a static pod needs it too.
+  - src: '../run-etcd\x2dadapter.mount'
+    dst: '/usr/lib/systemd/system/local-fs.target.wants/run-etcd\x2dadapter.mount'
+    type: symlink
   - {src: deploy/journal.sysusers, dst: /usr/lib/sysusers.d/journal.conf}
   - {src: deploy/journal.tmpfiles, dst: /usr/lib/tmpfiles.d/journal.conf}
   - {src: deploy/journal.toml, dst: /etc/journal/journal.toml, type: config|noreplace}

@@ -155,6 +155,18 @@ tests:
            exp_annotations: {summary: "a1:2381: 80 % of the quota is used"}}]}
       - {eval_time: 26m, alertname: EtcdAdapterQuota, exp_alerts: []}
 
+  - name: a store's tmpfs of 3 GiB fills up from 5m on, and is enlarged at 15m; writes would stop at 461 MiB
+    interval: 30s
+    input_series:
+      - {series: 'adapter_store_free_bytes{job="etcd-adapter",instance="a1:2381"}', values: 1073741824x9 838860800x19 4060086272x9}
+      - {series: 'adapter_store_reserve_bytes{job="etcd-adapter",instance="a1:2381"}', values: 483183810x29 966367635x9}
+    alert_rule_test:
+      - {eval_time: 5m30s, alertname: EtcdAdapterDiskFilling, exp_alerts: []}
+      - {eval_time: 6m, alertname: EtcdAdapterDiskFilling, exp_alerts: [
+          {exp_labels: {job: etcd-adapter, instance: "a1:2381", severity: warning},
+           exp_annotations: {summary: "a1:2381: the store's file system has only 800MiB free"}}]}
+      - {eval_time: 15m, alertname: EtcdAdapterDiskFilling, exp_alerts: []}
+
   - name: an adapter process ends at one entry again and again, until it gets past it at 7m
     interval: 30s
     input_series:

@@ -73,6 +73,13 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: 80 % of the quota {{ with $labels.partition }}of {{ . }} {{ end }}is used"
+      - alert: EtcdAdapterDiskFilling
+        # One adapter whose free space falls below its reserve stops the writes of all.
+        expr: adapter_store_free_bytes < 2 * adapter_store_reserve_bytes
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: the store's file system has only {{ $value | humanize1024 }}B free"
       - alert: EtcdAdapterPartitionFull
         expr: adapter_partition_bytes >= adapter_partition_quota_bytes
         for: 1m

@@ -71,6 +71,6 @@ spec:
   - name: certificates
     hostPath: {path: /etc/etcd-adapter, type: Directory}
   # The store is in memory and outlives the pod. Anything that it lacks is replayed from the journal. The package
-  # makes the directory at each boot.
+  # mounts a tmpfs of 3 GiB there at each boot.
   - name: store
     hostPath: {path: /run/etcd-adapter, type: Directory}

@@ -39,7 +39,6 @@ troubles! {
     SEVERAL_CLUSTERS = "several-clusters",
     UNFINISHED_FILLING = "unfinished-filling",
     // Troubles of a node.
-    DISK_FILLING = "disk-filling",
     DISK_LOW = "disk-low",
     DISK_SLOW = "disk-slow",
     DISK_LOSES_DATA = "disk-loses-data",
@@ -53,6 +52,7 @@ troubles! {
     // Troubles of a node or an adapter.
     STARTING = "starting",
     STOPPING = "stopping",
+    DISK_FILLING = "disk-filling",
     CERTIFICATE_EXPIRES = "certificate-expires",
     RELOAD_FAILED = "reload-failed",
     UPGRADE_NEEDED = "upgrade-needed",

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use journal_client::{Entry, Journal, RemoteJournal};
 use local_cluster::{Adapter, Deployment, Options, Process, SlowDiskLibrary, get};
 use proto::etcd::{CompactionRequest, DeleteRangeRequest, PutRequest};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
@@ -174,6 +174,43 @@ fn promtool_confirms_a_firing_and_a_quiet_case_of_every_alert() {
     let alerts = rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: "));
     let untested: Vec<_> = alerts.filter(|alert| tested.get(alert).is_none_or(|cases| cases.len() < 2)).collect();
     assert!(untested.is_empty(), "these alerts lack a firing case or a quiet case: {untested:?}");
+}
+
+/// On one adapter or the other, the store's file system, then a partition, and then the quota is the fullest.
+#[test]
+fn quota_in_use_shows_the_limit_that_is_reached_first() {
+    let Some(programs) = programs() else { return };
+    let dashboard: Value = serde_json::from_str(&deployed("dashboard.json")[1]).unwrap();
+    let panel = dashboard["panels"].as_array().unwrap().iter().find(|panel| panel["title"] == "Quota in use");
+    let query = &panel.unwrap()["targets"][0]["expr"];
+    let series = [
+        ("adapter_store_total_bytes", "instance='a'", "3000 3000 3000"),
+        ("adapter_store_free_bytes", "instance='a'", "2900 2900 2900"),
+        ("adapter_store_reserve_bytes", "instance='a'", "450 450 450"),
+        ("adapter_store_total_bytes", "instance='b'", "400 400 400"),
+        ("adapter_store_free_bytes", "instance='b'", "328 328 328"),
+        ("adapter_store_reserve_bytes", "instance='b'", "256 256 256"),
+        ("adapter_partition_bytes", "instance='a',partition='pods'", "10 75 75"),
+        ("adapter_partition_quota_bytes", "instance='a',partition='pods'", "100 100 100"),
+        ("etcd_mvcc_db_total_size_in_bytes", "instance='a'", "10 75 1000"),
+        ("etcd_server_quota_backend_bytes", "instance='a'", "1000 1000 1000"),
+    ];
+    let series = series.map(|(name, labels, values)| {
+        json!({ "series": format!("{name}{{job='etcd-adapter',{labels}}}"), "values": values })
+    });
+    let shown = [
+        ("0m", "instance='b',limit='file system'", 0.5),
+        ("1m", "instance='a',limit='partition',partition='pods'", 0.75),
+        ("2m", "instance='a',limit='quota'", 1.0),
+    ];
+    let shown = shown.map(|(time, labels, value)| {
+        let sample = json!({ "labels": format!("{{job='etcd-adapter',{labels}}}"), "value": value });
+        json!({ "expr": query, "eval_time": time, "exp_samples": [sample] })
+    });
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let test = json!({ "tests": [{ "interval": "1m", "input_series": series, "promql_expr_test": shown }] });
+    std::fs::write(&file, test.to_string()).unwrap();
+    local_cluster::run(Command::new(programs.join("promtool")).args(["test", "rules"]).arg(file.path())).unwrap();
 }
 
 /// `severity: critical` wakes a person. A fault that the cluster survives must not do that.

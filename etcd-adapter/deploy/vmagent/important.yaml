@@ -21,6 +21,8 @@
     - adapter_replays_total
     - adapter_standby_adapters
     - adapter_starts_total
+    - adapter_store_free_bytes
+    - adapter_store_reserve_bytes
     - adapter_tier_usage_ratio
     - adapter_tls_certificate_expiry_seconds
     - adapter_trouble

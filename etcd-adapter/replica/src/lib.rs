@@ -55,7 +55,7 @@ use proto::Position;
 use crate::config::Config;
 use crate::failover::served::ForwardedPosition;
 use crate::process::liveness::Work;
-use crate::process::store_space::StoreSpace;
+use crate::process::store_space::{Space, StoreSpace};
 use crate::summary::{Summary, known_adapters, reported_ms};
 use apply::{ApplyStatus, SharedApplyStatus};
 use env::Drive;
@@ -174,6 +174,11 @@ impl Replica {
     /// Whether this adapter joined as a learner and has not been promoted yet.
     pub fn is_learner(&self) -> bool {
         self.member_id.get().is_some_and(|own| self.view.is_learner(*own))
+    }
+
+    /// The store's file system, and its reserve in bytes. `None` if the store has no directory, or after an error.
+    pub fn file_system(&self) -> Option<(Space, u64)> {
+        self.store_space.as_ref()?.with_reserve().ok()
     }
 
     /// Whether the store has less disk space left than its reserve.

@@ -94,6 +94,11 @@ impl Replica {
         let mut refresh = Refresh::new(replayed.applier.view.clone(), partitions.clone(), defaults);
         refresh.reload().await.context("cannot read the partition table")?;
         clear_if_full(config, &partitions, &mut replayed).await?;
+        let tier = partitions.in_force().and_then(|in_force| in_force.table.tier);
+        let needs_bytes = tier.map(|tier| tier.compressed_bytes()).or(config.limits.quota_bytes);
+        if let Some((store_space, needs_bytes)) = replayed.store_space.as_ref().zip(needs_bytes) {
+            store_space.warn_if_too_small(needs_bytes);
+        }
         if let Source::Cluster(_) = config.source {
             replayed.applier.view.with_state(|state| boot::check_policy(&replayed.description, state))?;
         }

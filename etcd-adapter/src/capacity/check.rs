@@ -40,8 +40,8 @@ journals. It fills a scratch journal to the tier's bytes, sends the tier's write
 and a checkpoint, and deletes the journal again. The exit status is 0 only if the tier holds.
 
 Examples:
-  etcd-adapter tier check small --data-dir /run --journal-endpoints 127.0.0.1:7400
-  etcd-adapter tier check medium --data-dir /run --duration 30m --journal-endpoints 10.0.0.1:7400 \\
+  etcd-adapter tier check small --data-dir /run/etcd-adapter --journal-endpoints 127.0.0.1:7400
+  etcd-adapter tier check medium --data-dir /run/etcd-adapter --duration 30m --journal-endpoints 10.0.0.1:7400 \\
     --journal-ca-file ca.crt --journal-cert-file admin.crt --journal-key-file admin.key")]
 pub struct Args {
     #[arg(value_parser = tier_named)]

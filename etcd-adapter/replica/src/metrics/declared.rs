@@ -51,6 +51,9 @@ proto::declare_metrics! {
     Gauge adapter_leases "Leases";
     Gauge adapter_swept_revision "The compact revision for which the store was last swept";
     Counter adapter_store_examined_rows_total "Rows that the store has read in order to copy or drop them";
+    Gauge adapter_store_total_bytes "Size of the store's file system";
+    Gauge adapter_store_free_bytes "Free space of the store's file system";
+    Gauge adapter_store_reserve_bytes "Free space below which writes stop, once the store's files have their full size";
     Histogram adapter_flush_duration_seconds "One flush of the store";
     Gauge adapter_checkpoint_bytes "Size of the checkpoint that a starting adapter loads";
     Gauge adapter_checkpoint_loaded_bytes "Bytes of the checkpoint that a starting adapter has loaded";

@@ -56,6 +56,11 @@ impl Tier {
         TIERS.iter().find(|tier| tier.name == name)
     }
 
+    /// The size that a store's files are expected to have when the tier is full.
+    pub fn compressed_bytes(&self) -> u64 {
+        self.bytes / 3
+    }
+
     /// Each dimension of the envelope, with the part of it that is used.
     pub fn ratios(&self, usage: &Usage) -> [(&'static str, f64); 4] {
         [

@@ -12,6 +12,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use proto::Trouble;
+
 /// The reserve, in percent of the file system. [`reserve`] returns more if a RocksDB compaction needs more.
 const RESERVE_PERCENT: u64 = 15;
 /// Upper limit in bytes for the reserve that [`RESERVE_PERCENT`] gives, because deletes and compactions need no more
@@ -23,12 +25,32 @@ const BALLAST_PERCENT: u64 = 5;
 /// the store had not flushed. The store is flushed whenever this much is unflushed.
 const BALLAST_MAX: u64 = 64 << 20;
 pub(crate) const BALLAST: &str = "ballast";
+/// The size in bytes up to which RocksDB merges the store's files.
+const FILE_BYTES: u64 = 64 << 20;
 
 /// Size and free space of a file system, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Space {
     pub total: u64,
     pub free: u64,
+}
+
+impl Space {
+    /// The reserve once the store's files have their full size. Warnings use it instead of the present reserve, because
+    /// that jumps when files are merged, and writes would then stop without a warning.
+    pub fn full_reserve(self) -> u64 {
+        reserve(self, FILE_BYTES)
+    }
+
+    /// The size of the ballast, in bytes.
+    pub fn ballast(self) -> u64 {
+        (self.total / 100 * BALLAST_PERCENT).min(BALLAST_MAX)
+    }
+
+    /// The bytes by which the store can still grow before writes stop, if the ballast is yet to be created.
+    pub fn room(self) -> u64 {
+        self.free.saturating_sub(self.full_reserve() + self.ballast())
+    }
 }
 
 /// Measures the file system at a path.
@@ -79,6 +101,28 @@ impl StoreSpace {
         Ok((self.measure)(&self.dir)?.total)
     }
 
+    /// The file system as it is now, and the bytes of it that will stay free at least.
+    pub fn with_reserve(&self) -> io::Result<(Space, u64)> {
+        let space = (self.measure)(&self.dir)?;
+        Ok((space, reserve(space, self.biggest_file()?).max(space.full_reserve())))
+    }
+
+    /// Warns if writes will stop before the store has grown to `needs_bytes`. Call it before the ballast is created.
+    pub fn warn_if_too_small(&self, needs_bytes: u64) {
+        // The periodic check of the free space logs errors.
+        let (Ok(space), Ok(files)) = ((self.measure)(&self.dir), file_sizes(&self.dir)) else { return };
+        let holds_bytes = files.iter().sum::<u64>() + space.room();
+        if holds_bytes < needs_bytes {
+            tracing::warn!(
+                trouble = %Trouble::DISK_FILLING,
+                dir = %self.dir.display(),
+                holds_bytes,
+                needs_bytes,
+                "the store's file system is too small for the quota, so writes will stop early: enlarge it"
+            );
+        }
+    }
+
     /// Measures the free space. Returns whether it is below the reserve now.
     pub fn refresh(&self) -> io::Result<bool> {
         let below_reserve = self.falls_short(1)?;
@@ -101,7 +145,7 @@ impl StoreSpace {
             return Ok(true);
         }
         let space = (self.measure)(&self.dir)?;
-        let bytes = ballast(space);
+        let bytes = space.ballast();
         if space.free < reserve(space, self.biggest_file()?) + bytes {
             return Ok(false);
         }
@@ -117,30 +161,29 @@ impl StoreSpace {
 
     /// The size of the store's largest file, in bytes.
     fn biggest_file(&self) -> io::Result<u64> {
-        let entries = match fs::read_dir(self.dir.join("store")) {
-            Ok(entries) => entries,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
-            Err(error) => return Err(error),
-        };
-        let mut biggest = 0;
-        for entry in entries {
-            // Ignore errors, because a RocksDB compaction may have deleted the file since it was listed.
-            if let Ok(metadata) = entry?.metadata() {
-                biggest = biggest.max(metadata.len());
-            }
-        }
-        Ok(biggest)
+        Ok(file_sizes(&self.dir)?.into_iter().max().unwrap_or(0))
     }
+}
+
+/// The sizes of the files of the store below this data directory, in bytes.
+pub fn file_sizes(dir: &Path) -> io::Result<Vec<u64>> {
+    let entries = match fs::read_dir(dir.join("store")) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(error) => return Err(error),
+    };
+    let mut sizes = Vec::new();
+    for entry in entries {
+        // Ignore errors, because a RocksDB compaction may have deleted the file since it was listed.
+        sizes.extend(entry?.metadata().map(|metadata| metadata.len()));
+    }
+    Ok(sizes)
 }
 
 /// The bytes that must stay free. The reserve is at least four times the store's largest file, because a RocksDB
 /// compaction writes its output files before it deletes its input files.
 fn reserve(space: Space, biggest_file: u64) -> u64 {
     (space.total / 100 * RESERVE_PERCENT).min(RESERVE_MAX).max(4 * biggest_file)
-}
-
-fn ballast(space: Space) -> u64 {
-    (space.total / 100 * BALLAST_PERCENT).min(BALLAST_MAX)
 }
 
 #[cfg(test)]
@@ -190,6 +233,23 @@ mod tests {
         fs::create_dir(dir.path().join("store")).unwrap();
         fs::write(dir.path().join("store/1.sst"), vec![0; 50_000]).unwrap();
         assert!(store_space.refresh().unwrap() && store_space.is_below_reserve());
+    }
+
+    #[test]
+    fn the_shipped_file_systems_fit_the_default_quota() {
+        let config = crate::config::Config::load(["etcd-adapter", "--ephemeral"], Default::default()).unwrap();
+        for (file, before) in [("store.mount", "size="), ("chart/values.yaml", "storeSize: ")] {
+            let text = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy").join(file)).unwrap();
+            assert!(text.contains(before), "{file}");
+            for size in text.split(before).skip(1) {
+                let total = size.split_once('G').unwrap().0.parse::<u64>().unwrap() << 30;
+                assert!(Space { total, free: total }.room() >= config.limits.quota_bytes.unwrap(), "{file}");
+            }
+        }
+        for tier in crate::partitions::TIERS {
+            let space = Space { total: tier.store_bytes, free: tier.store_bytes };
+            assert!(space.room() >= tier.compressed_bytes(), "{}", tier.name);
+        }
     }
 
     #[test]

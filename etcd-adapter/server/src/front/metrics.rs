@@ -179,6 +179,10 @@ fn store(page: &mut Page, shared: &Shared) {
     page.one(adapter_versions, versions);
     page.one(adapter_swept_revision, shared.replica.view.store().swept());
     page.one(adapter_store_examined_rows_total, shared.replica.view.store().examined_rows());
+    let file_system = shared.replica.file_system();
+    page.each(adapter_store_total_bytes, file_system.map(|(space, _)| ([""; 0], space.total)));
+    page.each(adapter_store_free_bytes, file_system.map(|(space, _)| ([""; 0], space.free)));
+    page.each(adapter_store_reserve_bytes, file_system.map(|(_, reserve)| ([""; 0], reserve)));
 }
 
 fn watchers_and_leases(page: &mut Page, shared: &Shared) {
