@@ -22,7 +22,7 @@ use etcd_server::program;
 use etcd_server::program::{USAGE, adapter_process};
 use etcd_server::supervisor;
 use journal_log::disk::real::RealFs;
-use journal_server::config::{Config, ENTRY_BYTES_CEILING, InitialCluster, SpaceThreshold, Start};
+use journal_server::config::{Config, ENTRY_BYTES_CEILING, InitialCluster, Start};
 use journal_server::process::env::{BoxedIo, Env, Listener, Net};
 use journal_server::process::fatal::{self, ExitReason, Failure, FatalError};
 use journal_server::process::metrics::{handle, render};
@@ -32,7 +32,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
 use super::children::{AdapterPlan, Assignment, Role, STOP};
-use super::directory::{Directory, NodePlan, create_dir};
+use super::directory::{Directory, NodePlan, create_dir, space_low};
 use super::peers::{METRICS, Nodes, Peers, TLS, own_cluster};
 use super::settings::Settings;
 use super::{archiver, metrics, switch};
@@ -41,9 +41,6 @@ use super::{archiver, metrics, switch};
 const WAITING_MAX: usize = 64;
 /// Delay after a failed receive, because the process may be temporarily out of file descriptors.
 const PAUSE: Duration = Duration::from_millis(50);
-/// On a disk below this size in bytes, the node's thresholds of free space are shares of the disk, because etcd often
-/// runs on volumes of a few GiB.
-const SMALL_DISK_BYTES: u64 = 10 << 30;
 /// Size of the node's segments in bytes, a quarter of `journal-server`'s. Each new journal and checkpoint first fills a
 /// preallocated segment with zeros, which takes time in the pause of a switch, and space on a small volume.
 const SEGMENT_BYTES: u64 = 16 << 20;
@@ -202,9 +199,7 @@ fn node_config(settings: &Settings, plan: &NodePlan) -> anyhow::Result<Config> {
         (config.raft.election_min, config.raft.election_max) = (limits.election_timeout / 2, limits.election_timeout);
     }
     let space = create_dir(&config.data_dir).and_then(|()| store_space::measure(&config.data_dir));
-    if space.with_context(|| format!("cannot use {}", config.data_dir.display()))?.total < SMALL_DISK_BYTES {
-        config.space_low = SpaceThreshold::Percent(10.0);
-    }
+    config.space_low = space_low(space.with_context(|| format!("cannot use {}", config.data_dir.display()))?.total);
     Ok(config)
 }
 

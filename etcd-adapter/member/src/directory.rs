@@ -23,6 +23,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use etcd_replica::config;
 use journal_log::disk::real::RealFs;
+use journal_server::config::SpaceThreshold;
 use journal_server::identity::{NodeFile, NodeFileError};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde::de::DeserializeOwned;
@@ -45,6 +46,9 @@ To go back to stock etcd, run the program that wrote this file on all members, w
 /// How often the lock is tried, because the previous process may be about to exit.
 const LOCK_TRIES: u32 = 30;
 const LOCK_RETRY_EVERY: Duration = Duration::from_millis(100);
+/// On a disk below this size in bytes, the node's thresholds of free space are shares of the disk, because etcd often
+/// runs on volumes of a few GiB.
+const SMALL_DISK_BYTES: u64 = 10 << 30;
 
 /// What a directory holds.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -296,6 +300,11 @@ impl Directory {
         let names: io::Result<Vec<PathBuf>> = files.map(|file| Ok(file?.file_name().into())).collect();
         Ok(names?.into_iter().filter(|name| name.extension().is_some_and(|it| it == "wal")).collect())
     }
+}
+
+/// The free space below which a member's node refuses ordinary entries, on a disk of this size in bytes.
+pub fn space_low(total: u64) -> SpaceThreshold {
+    if total < SMALL_DISK_BYTES { SpaceThreshold::Percent(10.0) } else { SpaceThreshold::Bytes(SMALL_DISK_BYTES / 10) }
 }
 
 /// The first of `NAME`, `NAME.2`, `NAME.3` and so on that is not taken.

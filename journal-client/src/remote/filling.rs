@@ -159,7 +159,7 @@ impl Filling {
                 return Err(Refusal::new(Reason::Exists, why).into());
             }
             Some(old) => {
-                let tail = close(&self.admin.cluster().journal_with_id(old.id)).await.map_err(unconfirmed)?;
+                let tail = self.admin.cluster().journal_with_id(old.id).close().await.map_err(unconfirmed)?;
                 Some(Description { closed: true, tail, ..old })
             }
             None => None,
@@ -199,11 +199,13 @@ async fn describe(journal: &RemoteJournal) -> Result<Description, Error> {
     super::description(reply.await?)
 }
 
-/// Closes a journal, and returns its final tail.
-async fn close(journal: &RemoteJournal) -> Result<Position, Error> {
-    let request = wire::CloseRequest { journal_id: journal.id().0 };
-    let reply = journal.leader.ask(|mut client| async move { client.close(request).await }).await?;
-    Ok(Position(reply.tail))
+impl RemoteJournal {
+    /// Closes the journal for good, and returns its final tail. Its entries stay readable. Can be repeated.
+    pub async fn close(&self) -> Result<Position, Error> {
+        let request = wire::CloseRequest { journal_id: self.id().0 };
+        let reply = self.leader.ask(|mut client| async move { client.close(request).await }).await?;
+        Ok(Position(reply.tail))
+    }
 }
 
 /// The error of a change that was sent repeatedly. Only a lasting refusal shows that no attempt took effect.

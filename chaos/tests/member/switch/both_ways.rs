@@ -160,7 +160,7 @@ async fn one_member_with_a_wal_dir_switches_there_and_back() {
 
 #[tokio::test]
 #[ignore = "run by `make soak`"]
-async fn a_member_with_a_disk_90_percent_full_switches() {
+async fn a_member_with_a_disk_80_percent_full_switches() {
     struct Mounted(std::path::PathBuf);
     impl Drop for Mounted {
         fn drop(&mut self) {
@@ -173,7 +173,7 @@ async fn a_member_with_a_disk_90_percent_full_switches() {
     std::fs::create_dir_all(&disk.0).unwrap();
     // Both the image and the ballast in it are sparse, so they take almost no space on the real disk.
     let script = r#"truncate -s 20G "$0" && mkfs.ext4 -q -m 0 -i 16777216 -J size=4 "$0" && mount -o loop "$0" "$1" &&
-        chmod 700 "$1" && fallocate -l 18G "$1/ballast""#;
+        chmod 700 "$1" && fallocate -l 16G "$1/ballast""#;
     if !Command::new("sh").args(["-c", script]).arg(image).arg(&disk.0).status().unwrap().success() {
         return local_cluster::skipped("no file system can be mounted");
     }

@@ -8,8 +8,9 @@ use tokio::time::{sleep, timeout};
 use super::{AFTER, Log, begin_switch, first_at, is_undecided, other, outcome, signal, three, tried};
 use super::{switch, wait_engine, wait_reason};
 
-/// The lines that a member logs before and after each step. Only the switch to the journal imports.
-const STEPS: [&str; 10] = [
+/// The lines that a member logs before and after each step. Only the switch to the journal imports, and only the way
+/// back releases.
+const STEPS: [&str; 11] = [
     "joining",
     "stopping",
     "stopped",
@@ -20,6 +21,7 @@ const STEPS: [&str; 10] = [
     "checked",
     "committed",
     "settled",
+    "releasing",
 ];
 
 #[derive(Clone, Copy, Debug)]
@@ -34,7 +36,7 @@ enum Kill {
 /// Kills at each step of both directions. A switch that commits leaves the cluster ready for the other direction.
 async fn kill_at_each_step(kill: Kill) {
     let Some(members) = three(1).await else { return };
-    let mut to_journal = STEPS.to_vec();
+    let mut to_journal: Vec<_> = STEPS.into_iter().filter(|step| *step != "releasing").collect();
     let mut to_etcd: Vec<_> = STEPS.into_iter().filter(|step| !step.starts_with("import")).collect();
     let (mut engine, mut written) = (Engine::Etcd, Vec::new());
     while !to_journal.is_empty() || !to_etcd.is_empty() {
@@ -53,7 +55,7 @@ async fn kill_at_each_step(kill: Kill) {
             Some(step) => println!("to {to:?}, {kill:?} killed at `{step}`: {engine:?} serves"),
             None => assert_eq!(engine, to),
         }
-        assert!(engine == to || !matches!(step, Some("committed" | "settled")), "a commit was undone");
+        assert!(engine == to || !matches!(step, Some("committed" | "settled" | "releasing")), "a commit was undone");
     }
     for written in written {
         written.check(&members[0]).await.unwrap();

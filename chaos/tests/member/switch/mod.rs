@@ -4,9 +4,12 @@
 
 mod both_ways;
 mod faults;
+mod space;
 mod validation;
+mod way_back;
 
 use std::io::{Read, Seek, SeekFrom};
+use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -72,6 +75,16 @@ async fn begin_switch(members: &Deployment, to: Engine) -> Vec<Log> {
 
 fn tried(member: &Member) -> PathBuf {
     member.data_dir().join("member/switch-tried")
+}
+
+/// Replaces `etcd.stock` or `etcdutl` by a shell script, in which `$real` is the program that was there.
+fn wrap(member: &Member, program: &str, script: &str) {
+    let path = member.bin().join(program);
+    let real = std::fs::read_link(&path).unwrap();
+    std::fs::remove_file(&path).unwrap();
+    let (real, home) = (real.display(), member.home().display());
+    std::fs::write(&path, format!("#!/bin/sh\nreal='{real}' home='{home}'\n{script}\n")).unwrap();
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).unwrap();
 }
 
 fn is_undecided(member: &Member) -> bool {

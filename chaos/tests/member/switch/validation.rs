@@ -1,13 +1,13 @@
 //! What keeps a cluster from switching, and changes of the members before a switch.
 
-use local_cluster::members::{Engine, Member, Program};
+use local_cluster::members::{Engine, Member, Program, stock};
 use proto::etcd::cluster_client::ClusterClient;
 use proto::etcd::maintenance_client::MaintenanceClient;
 use proto::etcd::{MemberAddRequest, MemberPromoteRequest, MemberRemoveRequest, MoveLeaderRequest, StatusRequest};
 use rustix::process::Signal;
 use tokio::time::sleep;
 
-use super::{AFTER, begin_switch, fill, first_at, outcome, setup, signal, three, tried, wait_engine, wait_reason};
+use super::{AFTER, Log, begin_switch, fill, first_at, outcome, setup, signal, three, tried, wait_engine, wait_reason};
 
 /// One member's limit on the pause holds the switch back until another member, which has said `Ready`, is reverted.
 #[tokio::test]
@@ -81,6 +81,50 @@ async fn the_way_back_waits_until_stock_etcd_would_serve() {
     begin_switch(&members, Engine::Etcd).await;
     wait_engine(&members, Engine::Etcd).await;
     writer.check(&members).await.unwrap();
+}
+
+#[tokio::test]
+async fn the_way_in_waits_for_v2_to_end_and_for_a_way_back() {
+    let (Some(setup), Some(newer)) = (setup("3.5", 1), stock("3.6")) else { return };
+    let members = setup.flags(["--enable-v2=true"]).start_as(Program::Stock).await.unwrap();
+    let (member, writer) = (&members[0], members.record());
+    let mut log = Log::from_now(member);
+    member.replace(Program::Ours).await.unwrap();
+    wait_reason(member, "remove --enable-v2").await;
+
+    let [etcd, etcdutl, away] = ["etcd.stock", "etcdutl", "away"].map(|name| member.bin().join(name));
+    member.stop().await.unwrap();
+    std::fs::rename(&etcd, &away).unwrap();
+    member.start().unwrap();
+    assert!(!member.wait_end().await.unwrap().success(), "the takeover is not refused");
+    assert!(member.log_text().contains("remove --enable-v2. Until then, put the etcd that ran here at"));
+    std::fs::rename(&away, &etcd).unwrap();
+
+    member.set_flag("enable-v2", "false");
+    std::fs::rename(&etcdutl, &away).unwrap();
+    member.start().unwrap();
+    wait_reason(member, "no way back: there is no etcdutl beside this program").await;
+    std::os::unix::fs::symlink(newer.etcdutl, &etcdutl).unwrap();
+    wait_reason(member, "etcdutl is of etcd 3.6: install the one of 3.5").await;
+    assert_eq!(log.count("stopping"), 0);
+    std::fs::rename(&away, &etcdutl).unwrap();
+    wait_engine(&members, Engine::Journal).await;
+    writer.check(&members).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_directory_from_before_the_switch_says_what_to_do() {
+    let Some(setup) = setup("3.6", 2) else { return };
+    let members = setup.start_as(Program::Stock).await.unwrap();
+    begin_switch(&members, Engine::Journal).await;
+    wait_engine(&members, Engine::Journal).await;
+    members[0].kill9();
+    let (data, newer) = (members[0].data_dir(), members.dir().join("newer"));
+    std::fs::rename(&data, &newer).unwrap();
+    std::fs::rename(newer.join("member/etcd-before"), &data).unwrap();
+    members[0].start().unwrap();
+    // The log, because an etcd without a leader takes seconds to answer `/readyz`.
+    members[0].wait_log("the others run on the journal, and this directory is older: remove this").await.unwrap();
 }
 
 /// Adds a learner, and returns its id.

@@ -22,7 +22,7 @@ pub struct Members {
     pub members: Vec<Member>,
 }
 
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Member {
     pub id: u64,
@@ -45,6 +45,24 @@ impl Members {
     }
 }
 
+/// A minor release of etcd, such as 3.5.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Release(pub u32, pub u32);
+
+impl Release {
+    /// Reads a text that begins with a version, such as `3.5.16`.
+    pub fn of(version: &str) -> Option<Release> {
+        let mut numbers = version.split('.').map(|number| number.parse().ok());
+        Some(Release(numbers.next()??, numbers.next()??))
+    }
+}
+
+impl std::fmt::Display for Release {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}.{}", self.0, self.1)
+    }
+}
+
 /// What one member says about itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Status {
@@ -52,6 +70,7 @@ pub struct Status {
     pub is_leader: bool,
     /// The size of the database without its free pages.
     pub bytes_in_use: u64,
+    pub release: Release,
 }
 
 impl Status {
@@ -66,10 +85,12 @@ impl Status {
         };
         let id =
             after("etcd_server_id{server_id=\"").and_then(|id| u64::from_str_radix(id.split_once('"')?.0, 16).ok());
+        let release = after("etcd_server_version{server_version=\"").and_then(Release::of);
         Ok(Status {
             id: id.context("etcd's metrics lack etcd_server_id")?,
             is_leader: value("etcd_server_is_leader")? == 1,
             bytes_in_use: value("etcd_mvcc_db_total_size_in_use_in_bytes")?,
+            release: release.context("etcd's metrics lack etcd_server_version")?,
         })
     }
 }

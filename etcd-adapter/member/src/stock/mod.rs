@@ -26,7 +26,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-pub use ask::{Hash, get};
+pub use ask::{Hash, Member as Listed, Release, get};
 pub use handle::Handle;
 pub use pages::Pages;
 
@@ -278,7 +278,8 @@ async fn report_ready(handle: Handle, was_ready: CancellationToken) {
     was_ready.cancel();
 }
 
-async fn until_ready(handle: &Handle) {
+/// Waits until etcd has a leader, and answers a linearizable read.
+pub async fn until_ready(handle: &Handle) {
     while handle.page("/health?exclude=NOSPACE&exclude=CORRUPT").await.and_then(ask::body_of).is_err() {
         sleep(READY_CHECK_EVERY).await;
     }

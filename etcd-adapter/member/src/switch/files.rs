@@ -13,6 +13,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
@@ -36,6 +37,8 @@ const PROVISIONAL: &str = "switch-node.json";
 const TRIED: &str = "switch-tried";
 /// The files that stock etcd gets when the way back commits.
 const NEXT: &str = "etcd-next";
+/// What the way back has kept of the journal, see [`Kept`].
+const KEPT: &str = "switch-kept.json";
 /// Temporary copies of the data.
 const WORK: &str = "switch-work";
 
@@ -48,6 +51,16 @@ pub struct Undecided {
     pub node: Node,
     pub plan: NodePlan,
     pub terms: Terms,
+}
+
+/// Names the journal and the store that the way back keeps until stock etcd has served.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Kept {
+    /// The lineage of the journal `switch`, which identifies the cluster of the nodes.
+    pub lineage: u64,
+    pub nodes: Vec<String>,
+    /// The key of the journal that the store's record names.
+    pub store: Option<u64>,
 }
 
 pub struct Files<'a> {
@@ -123,12 +136,38 @@ impl<'a> Files<'a> {
         remove(&old)?;
         unless_absent(rename(&self.directory.node, &old))?;
         remove(&old)?;
+        self.forget_kept()?;
         self.directory.write(PROVISIONAL, plan)
+    }
+
+    pub fn kept(&self) -> anyhow::Result<Option<Kept>> {
+        self.directory.read(KEPT)
+    }
+
+    pub fn forget_kept(&self) -> anyhow::Result<()> {
+        self.directory.remove(KEPT)
+    }
+
+    fn store_key(&self) -> io::Result<Option<u64>> {
+        Ok(self.adapter().record()?.map(|record| record.identity.key))
+    }
+
+    /// Deletes the store that the way back has kept. If `member` comes from a backup, `ETCD_STORE_DIR` may hold another
+    /// store, which is set aside.
+    pub fn clear_kept_store(&self, key: Option<u64>) -> io::Result<()> {
+        if self.store_key()? == key { self.adapter().clear() } else { self.clear_adapter() }
     }
 
     /// Keeps this member out of further attempts, until the operator deletes the file.
     pub fn set_tried(&self, why: &str) -> anyhow::Result<()> {
-        self.directory.write_text(TRIED, &format!("{why}\n"))
+        let text = format!("{why}\n");
+        self.directory.write_text(TRIED, &text).or_else(|error| {
+            // A full disk has no room for a second file, but the first block of this one can be overwritten.
+            let file = File::options().write(true).open(self.tried()).map_err(|_| error)?;
+            let written = file.write_at(text.as_bytes(), 0)?;
+            file.set_len(written as u64)?;
+            Ok(file.sync_all()?)
+        })
     }
 
     pub fn why_tried(&self) -> Option<String> {
@@ -188,7 +227,8 @@ impl<'a> Files<'a> {
                     rename(&file.path(), &directory.wal.join(file.file_name()))?;
                 }
                 unless_absent(rename(&self.path(NEXT).join("snap"), &self.path(ETCD_SNAP)))?;
-                self.adapter().clear()?;
+                let nodes = undecided.terms.nodes.values().cloned().collect();
+                directory.write(KEPT, &Kept { lineage: undecided.lineage, nodes, store: self.store_key()? })?;
                 directory.write(PROVISIONAL, &undecided.plan)?;
                 directory.remove(TRIED)?;
                 directory.remove_record()?;
@@ -249,7 +289,7 @@ impl<'a> Files<'a> {
 
     /// Deletes what an attempt has left. The member must not be undecided.
     pub fn tidy(&self) -> anyhow::Result<()> {
-        if self.directory.state()? == State::Etcd && self.provisional()?.is_some() {
+        if self.directory.state()? == State::Etcd && self.provisional()?.is_some() && self.kept()?.is_none() {
             self.clear_adapter()?;
         }
         Ok([self.next_wal(), self.path(NEXT), self.work()].iter().try_for_each(|dir| remove(dir))?)
@@ -266,14 +306,6 @@ impl<'a> Files<'a> {
     }
 }
 
-/// `dir` need not exist yet.
-pub fn check_free(dir: &Path, needed: u64) -> anyhow::Result<()> {
-    let found = dir.ancestors().find_map(|dir| rustix::fs::statvfs(dir).ok());
-    let free = found.map_or(0, |found| found.f_bavail.saturating_mul(found.f_frsize));
-    ensure!(free >= needed, "{} needs {} MiB of free space", dir.display(), needed >> 20);
-    Ok(())
-}
-
 fn unless_absent(result: io::Result<()>) -> io::Result<()> {
     result.or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
@@ -284,6 +316,8 @@ pub fn remove(dir: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use journal_client::JournalIdentity;
+
     use super::*;
     use crate::settings::tests::load;
 
@@ -350,6 +384,30 @@ mod tests {
             assert_eq!(switch(files, Engine::Etcd, &Verdict::Committed).unwrap(), ["new", "new"]);
             assert_eq!(switch(files, Engine::Journal, &Verdict::Committed), None);
         });
+    }
+
+    #[test]
+    fn the_way_back_keeps_the_store_and_deletes_no_other() {
+        for (key_now, kept_aside) in [(7, 0), (8, 1)] {
+            with_etcd(|files| {
+                let store = files.settings.config.data_dir.join("store/CURRENT");
+                let serve = |key| {
+                    put(store.clone(), "");
+                    let identity = JournalIdentity { key, lineage: proto::Lineage(1), generation: 0 };
+                    let (name, cluster_id, id) = (String::new(), String::new(), proto::JournalId(1));
+                    let record = etcd_replica::record::Record { name, cluster_id, id, identity, is_ahead: false };
+                    files.adapter().keep_record(&record).unwrap();
+                };
+                switch(files, Engine::Journal, &Verdict::Committed);
+                serve(7);
+                switch(files, Engine::Etcd, &Verdict::Committed);
+                assert!(store.exists());
+                serve(key_now);
+                // Twice, as after a crash.
+                (0..2).for_each(|_| files.clear_kept_store(files.kept().unwrap().unwrap().store).unwrap());
+                assert_eq!((store.exists(), files.adapter().kept().len()), (false, kept_aside));
+            });
+        }
     }
 
     #[test]

@@ -23,7 +23,8 @@ use etcd_replica::config::Source;
 use etcd_replica::env::Env;
 use etcd_replica::store::{RocksOptions, Store};
 use etcd_server::front::passed;
-use etcd_state::mvcc::Member;
+use etcd_state::command::AlarmKind;
+use etcd_state::mvcc::{ContentHash, Imported, Member, State};
 use journal_client::transport::ChannelOptions;
 use journal_client::{Cluster, FillingKind, ReadJournal};
 use proto::{JournalId, JournalName};
@@ -33,14 +34,14 @@ use serde_json::{Value, json};
 use tokio::io::AsyncReadExt;
 
 use super::files::{self, Files};
-use super::reader;
 use super::rule::Node;
+use super::{reader, space};
 use crate::children::{Role, commands};
 use crate::context;
 use crate::directory::{Directory, create_dir};
 use crate::peers::{Nodes, PLAIN, Peers};
 use crate::settings::Settings;
-use crate::stock::{Hash, try_out};
+use crate::stock::{Hash, Listed, PROGRAM, try_out};
 
 /// The sample of a rehearsal has this many bytes, or this part of the database if that is more. The result is
 /// multiplied by at most that part, and so is its error.
@@ -64,14 +65,14 @@ const REHEARSAL: &str = "rehearsal";
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Job {
-    /// Fills the journal from this member's stopped etcd. Returns the journal's id.
-    Import,
+    /// Fills the journal from this member's stopped etcd, which has `listed` these members. Returns the journal's id.
+    Import { listed: Vec<Listed> },
     /// Fills the adapter's store from that journal, and compares it with etcd's hash. Returns the state hash.
     Check { journal: u64, etcd: Hash },
     /// Makes `etcd-next` from the stopped adapter's store and the journal. Returns the state hash.
     Export { etcdutl: PathBuf, token: String },
     /// Returns the seconds that a switch to the journal would pause the cluster, with a database of this size.
-    RehearseImport { bytes: u64 },
+    RehearseImport { bytes: u64, listed: Vec<Listed> },
     /// The same for the way back.
     RehearseExport { etcdutl: PathBuf, stock: PathBuf },
 }
@@ -138,27 +139,36 @@ impl Worker<'_> {
         let work = tempfile::tempdir_in(self.files.work())?;
         let work = work.path();
         Ok(match &self.order.job {
-            Job::Import => json!(self.import(work).await?.0),
+            Job::Import { listed } => json!(self.import(listed, work).await?.0),
             Job::Check { journal, etcd } => json!(self.check(JournalId(*journal), *etcd).await?),
             Job::Export { etcdutl, token } => {
                 let hash = self.export(&self.settings.config.data_dir, etcdutl, token, work).await?.0;
                 self.files.set_next(&work.join("restored")).context("cannot move etcd's new files into place")?;
                 json!(hash)
             }
-            Job::RehearseImport { bytes } => json!((self.rehearse_import(*bytes, work).await? + RESTART).as_secs_f64()),
+            Job::RehearseImport { bytes, listed } => {
+                check_records(&self.read_records()?, listed)?;
+                json!((self.rehearse_import(*bytes, work).await? + RESTART).as_secs_f64())
+            }
             Job::RehearseExport { etcdutl, stock } => {
                 json!((self.rehearse_export(etcdutl, stock, work).await? + RESTART).as_secs_f64())
             }
         })
     }
 
-    async fn import(&self, work: &Path) -> anyhow::Result<JournalId> {
+    async fn import(&self, listed: &[Listed], work: &Path) -> anyhow::Result<JournalId> {
         let mut reader = Reader::open(&self.files.database()).context("cannot read etcd's database")?;
-        let members = reader.members()?;
+        let members = as_listed(reader.members()?, listed);
         check_members(&members, &self.order.nodes)?;
         let mut content = read(&mut reader, new_store(work)?).await.context("cannot read etcd's database")?;
         content.members = members;
         self.publish(&mut content, &self.name).await
+    }
+
+    /// The members in the database of the running etcd.
+    fn read_records(&self) -> anyhow::Result<Vec<Member>> {
+        let read = || Reader::new(File::open(self.files.database())?)?.members();
+        (1..SAMPLE_TRIES).fold(read(), |found, _| found.or_else(|_| read())).context("cannot read etcd's members")
     }
 
     /// Replaces what an earlier attempt has left under this name.
@@ -211,7 +221,10 @@ impl Worker<'_> {
             bail!("{} has no node: remove it first", label(plain));
         }
         check_members(&members, &self.order.nodes)?;
-        ensure!(content.state().alarms().next().is_none(), "the cluster has an alarm");
+        ensure!(
+            content.state().alarms().all(|alarm| alarm.kind == AlarmKind::NoSpace),
+            "the cluster has the alarm CORRUPT: see `disagrees` in troubles.md"
+        );
         Ok(content)
     }
 
@@ -226,10 +239,16 @@ impl Worker<'_> {
         work: &Path,
     ) -> anyhow::Result<(String, Duration)> {
         let began = Instant::now();
-        let content = self.replay(store).await?;
-        let (replayed, state, snapshot) = (began.elapsed(), content.state(), work.join("snapshot.db"));
+        let mut content = self.replay(store).await?;
+        let (replayed, hash) = (began.elapsed(), format!("{:032x}", content.state().hash()));
+        // The store is kept as a copy of the data, until stock etcd has served.
+        content.flush()?;
+        // A NOSPACE alarm comes from an adapter's reserve, which etcd does not have, or from the quota, which is
+        // checked below. So etcd would have no reason for the alarm.
+        content.disarm();
+        let (state, snapshot) = (content.state(), work.join("snapshot.db"));
         // The snapshot and etcd's database are not compressed.
-        files::check_free(work, 2 * state.logical_bytes())?;
+        space::check_free(self.settings, work, 2 * state.logical_bytes())?;
         let written = content.write_file(&mut File::create(&snapshot)?, &mut |_, _| ());
         written.context("cannot write etcd's database")?;
         // Partitions and tiers may allow more than etcd does, which would refuse all writes.
@@ -259,7 +278,9 @@ impl Worker<'_> {
             output.status,
             log.lines().last().unwrap_or_default()
         );
-        Ok((format!("{:032x}", state.hash()), replayed))
+        let checked = check_database(&work.join("restored/member/snap/db"), state);
+        checked.context("the database that etcdutl has restored is wrong: check etcdutl and the disk")?;
+        Ok((hash, replayed))
     }
 
     /// Takes an empty sample and a real one through the steps of a switch, and extends the line through both times.
@@ -318,6 +339,23 @@ impl Worker<'_> {
     }
 }
 
+/// Fails unless etcd's database holds this state: every version of every key, the revisions, leases, users and roles.
+fn check_database(path: &Path, state: &State) -> anyhow::Result<()> {
+    let (mut reader, mut hash) = (Reader::open(path)?, 0u128);
+    while let rows @ [_, ..] = &reader.rows()?[..] {
+        hash = rows.iter().map(ContentHash::of_row).fold(hash, u128::wrapping_add);
+    }
+    let expected = ContentHash::of(state);
+    ensure!(hash == expected, "it has the content hash {hash:032x}, and the journal has {expected:032x}");
+    let Imported { revision, compact_revision, leases, auth, .. } = reader.imported;
+    ensure!((revision, compact_revision) == (state.revision(), state.compact_revision()), "its revisions differ");
+    let ttls: BTreeMap<_, _> = state.leases().iter().map(|(id, lease)| (*id, lease.ttl)).collect();
+    ensure!(ttls == leases.into_iter().collect(), "its leases differ");
+    let [found, ours] = [&auth, state.auth()].map(|auth| (auth.is_enabled(), auth.users(), auth.roles()));
+    ensure!(found == ours, "its users or roles differ");
+    Ok(())
+}
+
 fn env_in(dir: &Path) -> Env {
     Env { data_directory: Some(Arc::new(boot::Directory::below(dir))), ..Env::default() }
 }
@@ -344,6 +382,30 @@ pub async fn delete(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
 
 fn label(member: &Member) -> String {
     if member.name.is_empty() { format!("member {:x}", member.id) } else { member.name.clone() }
+}
+
+/// Completes the member records of etcd's database from etcd's own list. Older releases of etcd 3.5 never update a
+/// record, so there a member that was added has no name, and one that was promoted is still a learner.
+///
+/// Ids and peer URLs stay those of the database, because they may have changed between the list and etcd's stop.
+fn as_listed(mut records: Vec<Member>, listed: &[Listed]) -> Vec<Member> {
+    for record in &mut records {
+        if let Some(Listed { name, client_urls, is_learner, .. }) = listed.iter().find(|it| it.id == record.id) {
+            (record.name, record.client_urls, record.learner) = (name.clone(), client_urls.clone(), *is_learner);
+        }
+    }
+    records
+}
+
+/// Fails if the records are outdated in a way that [`as_listed`] does not repair.
+fn check_records(records: &[Member], listed: &[Listed]) -> anyhow::Result<()> {
+    let records: BTreeMap<_, _> = records.iter().map(|it| (it.id, &it.peer_urls)).collect();
+    ensure!(
+        records == listed.iter().map(|it| (it.id, &it.peer_urls)).collect(),
+        "etcd's database has other members or peer URLs than its member list: upgrade {PROGRAM} to its latest patch \
+         release on all members"
+    );
+    Ok(())
 }
 
 /// Fails unless the members are exactly those that take part in the attempt, and all have started and vote. A member
@@ -383,5 +445,25 @@ mod tests {
         );
         assert!(check(&[a.clone(), Member { learner: true, ..b }]).unwrap_err().contains("is a learner"));
         assert_eq!(check(&[a]).unwrap_err(), "b:2380 has no member: remove it first");
+    }
+
+    /// The records are those that etcd 3.5.16 keeps of a member that was added as a learner, and then promoted.
+    #[test]
+    fn the_outdated_records_of_an_older_etcd_do_not_count() {
+        let urls = |url: &str| vec![url.to_owned()];
+        let record = Member { id: 1, peer_urls: urls("http://a:2380"), learner: true, ..Member::default() };
+        let (peer_urls, client_urls) = (urls("http://a:2380"), urls("http://a:2379"));
+        let listed = [Listed { id: 1, name: "a".into(), peer_urls, client_urls, is_learner: false }];
+        let (records, nodes) = ([record.clone()], [(1, "a:2380".to_owned())].into());
+        check_records(&records, &listed).unwrap();
+        assert!(check_members(&records, &nodes).is_err());
+        check_members(&as_listed(records.to_vec(), &listed), &nodes).unwrap();
+
+        // A member that was added after the list still aborts the attempt.
+        let added = [record.clone(), Member { id: 2, peer_urls: urls("http://b:2380"), ..Member::default() }];
+        assert!(check_members(&as_listed(added.to_vec(), &listed), &nodes).is_err());
+        for records in [&added[..], &[Member { peer_urls: urls("https://a:2380"), ..record }]] {
+            assert!(check_records(records, &listed).unwrap_err().to_string().contains("upgrade etcd.stock"));
+        }
     }
 }

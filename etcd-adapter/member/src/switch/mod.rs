@@ -3,7 +3,8 @@
 //! While its engine serves, a member checks whether the cluster may switch ([`validate`]). When all are ready, they
 //! stop, move the data ([`job`]), and commit or roll back ([`steps`]). The entries of the small journal `switch` decide
 //! which ([`rule`], [`reader`]). The member's directory survives a crash at any point ([`files`]). A single
-//! member that has no stock etcd needs none of that, and imports its directory at once ([`takeover`]).
+//! member that has no stock etcd needs none of that, and imports its directory at once ([`takeover`]). The journal
+//! needs more disk [`space`] than etcd, and after the way back it is [`kept`] until etcd has served.
 //!
 //! There are never two histories:
 //!
@@ -17,10 +18,12 @@
 
 pub mod files;
 mod job;
+mod kept;
 #[cfg(test)]
 mod model;
 mod reader;
 mod rule;
+mod space;
 mod steps;
 mod takeover;
 mod validate;
@@ -53,10 +56,14 @@ pub async fn resume(member: &Arc<Member>) -> anyhow::Result<()> {
     if files.why_tried().is_some_and(|why| why == UNDER_WAY) {
         steps::give_up(&files, "the member was restarted");
     }
-    if let Err(error) = files.tidy() {
+    warn_if_left(files.tidy());
+    Ok(())
+}
+
+fn warn_if_left(deleted: anyhow::Result<()>) {
+    if let Err(error) = deleted {
         tracing::warn!("cannot delete the files that a switch has left: {error:#}");
     }
-    Ok(())
 }
 
 /// Lets stock etcd serve until the member must stop, or an attempt to switch has stopped it.
@@ -66,6 +73,11 @@ pub async fn serve_etcd(member: &Arc<Member>, mut stock: Stock) -> anyhow::Resul
         member.node.start(&plan)?;
     }
     let handle = stock.handle();
+    let validate = async {
+        // One after the other, because a new attempt fills the store again.
+        warn_if_left(kept::release(member, &handle).await);
+        validate::until_all_have_joined(member, Some(handle.clone())).await
+    };
     let (part, last) = tokio::select! {
         biased;
         error = stock.ended() => return Err(error),
@@ -73,7 +85,7 @@ pub async fn serve_etcd(member: &Arc<Member>, mut stock: Stock) -> anyhow::Resul
             stock.shut_down().await;
             return Ok(());
         }
-        joined = validate::until_all_have_joined(member, Some(handle)) => joined,
+        joined = validate => joined,
     };
     part.switch(Some(stock), last).await
 }

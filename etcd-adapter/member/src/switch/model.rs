@@ -1,5 +1,6 @@
 //! A model of three members that switch back and forth, under the real [`Rule`]. At any step a member may crash, give
-//! up, or be reverted to stock etcd, and any entry may be lost, delayed or repeated.
+//! up, or be reverted to stock etcd, and any entry may be lost, delayed or repeated. After the way back, a member
+//! keeps the journal, and deletes it once etcd has served.
 
 use std::collections::BTreeSet;
 
@@ -16,6 +17,8 @@ enum Defect {
     ChecksBeforeGuarding,
     UnguardsAtAStart,
     GoesOnAfterACrash,
+    ReleasesAtTheCommit,
+    ReleasesAfterACrash,
 }
 
 /// A member's directory, by its guard file.
@@ -34,6 +37,8 @@ struct Member {
     part: Option<(u64, Done)>,
     /// The member is between setting the guard file and saying `Checked`.
     is_checking: bool,
+    /// The era of the journal that the way back has kept. It is on the member's disk.
+    kept: Option<usize>,
     /// How many entries this member has read.
     read: usize,
 }
@@ -47,6 +52,10 @@ struct World {
     in_flight: Vec<Entry>,
     /// For each era, the number of acknowledged writes.
     writes: Vec<u64>,
+    /// The eras in which a majority has served at the same time.
+    served: BTreeSet<usize>,
+    /// The eras whose journal is deleted.
+    deleted: BTreeSet<usize>,
     /// What has happened, to show that the runs reach every situation.
     seen: BTreeSet<String>,
 }
@@ -74,6 +83,12 @@ impl World {
         if eras.len() > 1 {
             return Err("two engines serve");
         }
+        if self.has_majority() {
+            self.served.extend(&eras);
+        }
+        if self.deleted.iter().any(|era| !self.served.contains(&(era + 1))) {
+            return Err("a journal is deleted before etcd has served");
+        }
         for era in eras {
             self.writes.resize(self.writes.len().max(era + 1), 0);
             self.writes[era] += 1;
@@ -82,6 +97,10 @@ impl World {
             }
         }
         Ok(())
+    }
+
+    fn has_majority(&self) -> bool {
+        2 * self.members.iter().filter(|member| member.serves).count() > MEMBERS
     }
 
     fn deliver(&mut self) {
@@ -110,6 +129,12 @@ impl World {
             Disk::Of(engine) => format!("crash on {engine:?} after {done:?}"),
             Disk::Undecided { to, .. } => format!("crash guarded for {to:?} after {done:?}"),
         });
+        if member.kept.is_some() {
+            self.seen.insert("crash while the journal is kept".into());
+        }
+        if self.defect == Some(Defect::ReleasesAfterACrash) {
+            self.deleted.extend(member.kept.take());
+        }
         let goes_on = self.defect == Some(Defect::GoesOnAfterACrash);
         let (part, serves) = (member.part.filter(|_| goes_on), is_reverted && disk == Disk::Of(Engine::Etcd));
         *member = Member { part, serves, is_checking: false, read: last, ..*member };
@@ -171,6 +196,7 @@ impl World {
 
     /// A member that takes part in no attempt.
     fn act_alone(&mut self, node: usize, rule: &Rule) -> Result<(), &'static str> {
+        let has_majority = self.has_majority();
         let member = &mut self.members[node];
         let engine = match member.disk {
             Disk::Of(engine) => engine,
@@ -186,6 +212,10 @@ impl World {
                         if attempt.stopped[&attempt.importer().unwrap()] != self.writes[member.era] {
                             return Err("an acknowledged write is lost");
                         }
+                        member.kept = (to == Engine::Etcd).then_some(member.era);
+                        if self.defect == Some(Defect::ReleasesAtTheCommit) {
+                            self.deleted.extend(member.kept.take());
+                        }
                         (member.disk, member.era) = (Disk::Of(to), member.era + 1);
                         self.seen.insert(format!("committed to {to:?}"));
                     }
@@ -194,6 +224,14 @@ impl World {
             }
         };
         if !std::mem::replace(&mut member.serves, true) {
+            return Ok(());
+        }
+        if let Some(era) = member.kept {
+            // Deleting the journal and forgetting it are two steps, so that a crash can come between them.
+            if has_majority && !self.deleted.insert(era) {
+                member.kept = None;
+                self.seen.insert("the journal is released".into());
+            }
             return Ok(());
         }
         let terms = Terms { to: other(engine), nodes: (0..MEMBERS as u64).map(|node| (node, String::new())).collect() };
@@ -214,11 +252,14 @@ impl World {
 
 /// Returns the situations that the runs have reached.
 fn explore(defect: Option<Defect>, runs: u64) -> Result<BTreeSet<String>, String> {
-    let member = Member { disk: Disk::Of(Engine::Etcd), era: 0, serves: true, part: None, is_checking: false, read: 0 };
+    let disk = Disk::Of(Engine::Etcd);
+    let member = Member { disk, era: 0, serves: true, part: None, is_checking: false, kept: None, read: 0 };
     let mut seen = BTreeSet::new();
     for seed in 0..runs {
         let (members, journal) = ([member; MEMBERS], vec![Rule::default()]);
-        let mut world = World { defect, random: seed, members, journal, in_flight: Vec::new(), writes: vec![0], seen };
+        let (in_flight, served, deleted) = Default::default();
+        let mut world =
+            World { defect, random: seed, members, journal, in_flight, writes: vec![0], served, deleted, seen };
         (0..STEPS).try_for_each(|_| world.step()).map_err(|why| format!("seed {seed}: {why}"))?;
         seen = world.seen;
     }
@@ -228,7 +269,8 @@ fn explore(defect: Option<Defect>, runs: u64) -> Result<BTreeSet<String>, String
 #[test]
 fn at_most_one_engine_ever_accepts_writes() {
     let seen = explore(None, RUNS).unwrap();
-    let mut expected = vec!["crash on Etcd after Some(Imported)".to_owned()];
+    let others = ["crash on Etcd after Some(Imported)", "crash while the journal is kept", "the journal is released"];
+    let mut expected = others.map(String::from).to_vec();
     for engine in ["Etcd", "Journal"] {
         expected.extend([format!("committed to {engine}"), format!("guard file for {engine} removed")]);
         let unguarded = ["None", "Some(Joined)", "Some(Stopped)"];
@@ -242,7 +284,9 @@ fn at_most_one_engine_ever_accepts_writes() {
 
 #[test]
 fn the_model_finds_each_planted_defect() {
-    for defect in [Defect::ChecksBeforeGuarding, Defect::UnguardsAtAStart, Defect::GoesOnAfterACrash] {
+    use Defect::*;
+    for defect in [ChecksBeforeGuarding, UnguardsAtAStart, GoesOnAfterACrash, ReleasesAtTheCommit, ReleasesAfterACrash]
+    {
         assert!(explore(Some(defect), 10 * RUNS).is_err(), "{defect:?} was not found");
     }
 }

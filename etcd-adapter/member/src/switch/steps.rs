@@ -15,9 +15,10 @@ use super::files::{Files, Undecided};
 use super::job::{self, Job, Order};
 use super::reader::Reader;
 use super::rule::{Action, Done, Entry, Node, Step, Terms, Verdict};
+use super::{kept, space};
 use crate::context::Member;
 use crate::settings::Engine;
-use crate::stock::{Handle, Hash, Pages, Stock, beside};
+use crate::stock::{Handle, Hash, Listed, Pages, Stock, beside};
 
 /// The text of `switch-tried` until the attempt has ended.
 pub const UNDER_WAY: &str = "an attempt is under way";
@@ -49,6 +50,7 @@ pub struct Part<'a> {
 pub struct LastSeen {
     hash: Hash,
     is_leader: bool,
+    members: Vec<Listed>,
 }
 
 fn reached(step: &str, attempt: u64) {
@@ -68,6 +70,7 @@ impl Part<'_> {
             ensure!(self.next(Done::Joined).await? == Action::Stop, "the attempt has ended");
             if let Some(stock) = stock {
                 last.is_leader = stock.status().await?.is_leader;
+                last.members = stock.members().await?.members;
             }
             self.files.set_tried(UNDER_WAY).context("cannot write switch-tried")?;
             Ok(last)
@@ -93,7 +96,7 @@ impl Part<'_> {
             let (index, _lock) = stopped?;
             self.say(Step::Stopped { index }).await;
             reached("stopped", self.attempt);
-            self.prepare(last.hash).await
+            self.prepare(&last).await
         };
         let ended = tokio::select! {
             biased;
@@ -107,10 +110,14 @@ impl Part<'_> {
             Ok(undecided) => return settle(member, &self.cluster, &undecided, &Verdict::Committed).await,
             Err(error) => error,
         };
+        // If the nodes refuse the heartbeats for lack of space, the error says only that a member is silent.
+        let is_short = space::check_steps(&member.settings).err();
+        let error = if let Some(short) = &is_short { error.context(short.to_string()) } else { error };
         // A member without a guard file restarts its engine now, and tells the others afterwards. It never says
         // `Checked` for this attempt, so the attempt cannot commit. A guarded member must first read the verdict.
         give_up(&self.files, &format!("{error:#}"));
-        if member.stop.is_cancelled() {
+        // There may be no afterwards, because stock etcd exits on a full disk.
+        if member.stop.is_cancelled() || is_short.is_some() {
             self.try_to_abort(&error).await;
         }
         Ok(())
@@ -143,7 +150,7 @@ impl Part<'_> {
     }
 
     /// Returns the content of the guard file if the attempt has committed.
-    async fn prepare(&self, etcd: Hash) -> anyhow::Result<Undecided> {
+    async fn prepare(&self, last: &LastSeen) -> anyhow::Result<Undecided> {
         let (lineage, attempt, node) = (self.reader.lineage, self.attempt, self.node);
         let plan = self.files.plan()?.context("this member has no node")?;
         let (undecided, mut done) =
@@ -151,8 +158,8 @@ impl Part<'_> {
         loop {
             let before = done;
             done = match self.next(done).await? {
-                Action::Import => self.import().await.map(|()| Done::Imported)?,
-                Action::Check => self.check(etcd, &undecided).await.map(|()| Done::Checked)?,
+                Action::Import => self.import(&last.members).await.map(|()| Done::Imported)?,
+                Action::Check => self.check(last.hash, &undecided).await.map(|()| Done::Checked)?,
                 Action::End(Verdict::Committed) if done == Done::Checked => return Ok(undecided),
                 Action::End(Verdict::Aborted(why)) => bail!(why),
                 action => bail!("the rule has asked for {action:?} after {done:?}"),
@@ -162,10 +169,10 @@ impl Part<'_> {
         }
     }
 
-    async fn import(&self) -> anyhow::Result<()> {
+    async fn import(&self, listed: &[Listed]) -> anyhow::Result<()> {
         reached("importing", self.attempt);
         check_provisional(&self.reader)?;
-        let journal = self.job(Job::Import).await.context("the import has failed")?;
+        let journal = self.job(Job::Import { listed: listed.to_vec() }).await.context("the import has failed")?;
         self.say(Step::Imported { journal }).await;
         reached("imported", self.attempt);
         Ok(())
@@ -182,6 +189,10 @@ impl Part<'_> {
             }
         };
         let hash = self.job(job).await.context("the check has failed")?;
+        if self.terms.to == Engine::Journal {
+            // Other programs may have filled the disk since the validation, and the data's size was an estimate.
+            space::check_imported(&self.member.settings)?;
+        }
         reached("guarding", attempt);
         // The guard file comes first. So when the attempt commits, no member can start the old engine any more.
         self.files.guard(undecided).context("cannot set the guard file")?;
@@ -249,13 +260,13 @@ impl Part<'_> {
 }
 
 pub fn etcdutl() -> anyhow::Result<PathBuf> {
-    beside("etcdutl").context("there is no etcdutl beside this program")
+    beside("etcdutl").context("there is no etcdutl beside this program: install the one of stock etcd's release")
 }
 
 /// Records why this member ends its part in an attempt.
 pub fn give_up(files: &Files<'_>, why: &str) {
     tracing::warn!("the switch is given up: {why}");
-    // The file exists already, so only the reason is lost if the disk is full.
+    // The file exists already, so an error loses only the reason.
     let _ = files.set_tried(why);
 }
 
@@ -304,8 +315,8 @@ async fn settle(member: &Member, cluster: &Cluster, undecided: &Undecided, verdi
         Verdict::Aborted(why) => give_up(&files, why),
     }
     if *verdict == Verdict::Committed && undecided.terms.to == Engine::Etcd {
-        // So that no adapter that is started later serves it. Every member holds its data now, and tries this.
-        let _ = timeout(OPTIONAL_MAX, job::delete(cluster, member.journal_name()?.as_str())).await;
+        // So that no adapter that is started later serves it. Every member tries this.
+        let _ = timeout(OPTIONAL_MAX, kept::close(member, cluster)).await;
     }
     files.settle(undecided, verdict).context("cannot move the member's files after the switch")?;
     reached("settled", attempt);

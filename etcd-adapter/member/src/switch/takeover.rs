@@ -16,7 +16,9 @@ use etcd_replica::store::{RocksOptions, Store};
 use journal_client::FillingKind;
 use tokio::time::timeout;
 
-use super::files::Files;
+use super::files::{self, Files};
+use super::space;
+use super::validate::check_v2;
 use crate::begin::wait_for_cluster;
 use crate::context::Member;
 use crate::directory::{NodePlan, Origin, Record};
@@ -30,6 +32,9 @@ pub async fn take_over(member: &Member) -> anyhow::Result<()> {
     let (files, _pages) = (Files::of(&member.settings), Pages::open(member)?);
     let stock = member.program.with_file_name(PROGRAM);
     let advice = format!("put the etcd that ran here at {}. Nothing was changed", stock.display());
+    check_v2(&member.settings).map_err(|why| anyhow::anyhow!("{why}. Until then, {advice}"))?;
+    // The new node would replace the one that keeps the journal.
+    ensure!(files.kept()?.is_none(), "stock etcd has not served since the way back: {advice}");
     let unreadable = |error: Unreadable| match error {
         Unreadable::AuthInLog => anyhow::anyhow!("only etcd can apply the last requests in its log: {advice}"),
         error => anyhow::anyhow!("cannot read etcd's files in {}: {error}", member.directory.root.display()),
@@ -62,6 +67,9 @@ pub async fn take_over(member: &Member) -> anyhow::Result<()> {
         let content = Content::read(&mut reader, Some(newer), store, &mut |_, _| ()).await;
         let mut content = content.context("cannot read etcd's files")?;
         content.members = members.clone();
+        // Only now is the size known, because most of etcd's file may be free pages.
+        let checked = space::check_way_in(&member.settings, content.state().logical_bytes());
+        checked.map_err(|why| anyhow::anyhow!("{why}. Until then, {advice}"))?;
         let formed = timeout(FORMED_MAX, wait_for_cluster(member)).await;
         let cluster = formed.context("the node does not start: see its errors above")??;
         let node = member.directory.node_file()?.context("the node's file is gone")?.node_id.0;
@@ -69,11 +77,14 @@ pub async fn take_over(member: &Member) -> anyhow::Result<()> {
         destination.publish(&mut content, now_ms(), &mut |_, _| ()).await?;
         anyhow::Ok((node, content.summary()))
     };
-    let (node, summary) = tokio::select! {
+    let filled = tokio::select! {
         biased;
-        error = member.node.failed() => return Err(error),
-        filled = fill => filled?,
+        error = member.node.failed() => Err(error),
+        filled = fill => filled,
     };
+    // Also after an error, because stock etcd may run next, and needs the space.
+    super::warn_if_left(files::remove(&files.work()).map_err(Into::into));
+    let (node, summary) = filled?;
     files.clear_adapter().context("cannot empty the adapter's directory")?;
     // With one member, --force-new-cluster has nothing to do, now or after members have been added.
     let was_forced = member.settings.force_new_cluster;

@@ -3,23 +3,30 @@
 //! Each round checks all conditions in turn. The first that fails is what the member waits for.
 
 use std::collections::BTreeMap;
+use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
+use etcd_replica::config;
 use futures::future::join_all;
+use http::StatusCode;
 use journal_client::{Cluster, NodeStatus};
+use journal_service::values::boolean;
+use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::files::{Files, check_free};
+use super::files::Files;
 use super::job::{self, Job, Order};
 use super::reader::{self, Reader};
 use super::rule::{Entry, Node, Step, Terms};
+use super::space;
 use super::steps::{self, LastSeen, Part};
+use crate::begin::members_page;
 use crate::context::Member;
 use crate::directory::NodePlan;
-use crate::settings::Engine;
-use crate::stock::{self, Handle};
+use crate::settings::{Engine, Settings};
+use crate::stock::{self, Handle, Release};
 
 /// Bounds on the pause between two rounds. Between them it is a tenth of `ETCD_SWITCH_AFTER`.
 const ROUND_MIN: Duration = Duration::from_millis(250);
@@ -31,10 +38,10 @@ const APART_MAX: Duration = Duration::from_secs(5);
 const ESTIMATE_LASTS: Duration = Duration::from_secs(600);
 /// The next rehearsal waits at least this many times as long as the last one took, to leave the machine to the clients.
 const REHEARSAL_REST: u32 = 4;
-/// A switch needs room for this many copies of the data, and for this many bytes more. The copies are a temporary
-/// store, and the journal with the adapter's store, or etcd's snapshot with its new database.
-const COPIES: u64 = 3;
-const MARGIN_BYTES: u64 = 256 << 20;
+/// The oldest etcd that can be switched. Older ones have no `etcdutl`, and so no way back.
+const RELEASE_MIN: Release = Release(3, 5);
+/// Time limit for `etcdutl version`.
+const VERSION_MAX: Duration = Duration::from_secs(30);
 
 /// Returns when all members have joined an attempt. Never returns while the member has the engine that it wants.
 pub async fn until_all_have_joined(member: &Arc<Member>, stock: Option<Handle>) -> (Part<'_>, LastSeen) {
@@ -139,11 +146,21 @@ impl<'a> Validation<'a> {
     /// Returns `None` if this member is ready, and the others are not. It has then waited for `pause`.
     async fn round(&mut self, pause: Duration) -> anyhow::Result<Option<Part<'a>>> {
         let member = self.member;
-        let healthy = self.stable().await?;
+        let healthy = match self.stable().await {
+            Ok(healthy) => healthy,
+            Err(why) => return Err(self.left_behind().await.unwrap_or(why)),
+        };
         let statuses = self.nodes(&healthy).await?;
         let own = statuses.get(&healthy.own).context("this member's node is not listed")?;
         let nodes: BTreeMap<Node, String> = statuses.iter().map(|(at, status)| (status.node_id, at.clone())).collect();
         let (node, terms) = (own.node_id, Terms { to: member.settings.engine, nodes });
+        // In each round, unlike the rehearsal, so that these conditions still hold just before the pause.
+        if let Some(stock) = &self.stock {
+            check_v2(&member.settings)?;
+            space::check_way_in(&member.settings, stock.status().await?.bytes_in_use)?;
+        } else {
+            space::check_way_back(&member.settings)?;
+        }
         let (cluster, reader) = self.open(&own.cluster_id, &healthy).await?;
         if self.from == Engine::Journal {
             check_journals(&cluster, member.journal_name()?.as_str()).await?;
@@ -195,6 +212,17 @@ impl<'a> Validation<'a> {
             "the cluster must be healthy and unchanged for {after:?} (ETCD_SWITCH_AFTER)"
         );
         Ok(healthy)
+    }
+
+    /// The reason why this member's etcd is not healthy, if the reason is that the others have switched.
+    async fn left_behind(&self) -> Option<anyhow::Error> {
+        let stock = self.stock.as_ref().filter(|_| self.known.healthy.is_none())?;
+        let members = stock.members().await.ok()?.members;
+        let urls: Vec<_> = members.iter().filter_map(|it| config::url(it.peer_urls.first()?).ok()).collect();
+        let pages = join_all(urls.iter().map(|url| members_page(self.member, url))).await;
+        pages.contains(&Some(StatusCode::NOT_FOUND)).then(|| {
+            anyhow!("the others run on the journal, and this directory is older: remove this member, and add it again")
+        })
     }
 
     async fn journal_is_healthy(&self) -> anyhow::Result<Healthy> {
@@ -269,7 +297,8 @@ impl<'a> Validation<'a> {
         let estimate = match self.known.estimate.clone().filter(|(_, until)| began < *until) {
             Some((estimate, _)) => estimate,
             None => {
-                if self.from == Engine::Etcd {
+                if let Some(stock) = &self.stock {
+                    check_way_back_exists(stock.status().await?.release, etcdutl_release()).await?;
                     check_turn(node, terms, reader)?;
                 }
                 let job = self.check_machine().await?;
@@ -290,26 +319,46 @@ impl<'a> Validation<'a> {
 
     /// Fails unless this machine can take part in a switch. Returns the job that rehearses it.
     async fn check_machine(&self) -> anyhow::Result<Job> {
-        let adapter = &self.member.settings.config.data_dir;
         self.files.check_exchange()?;
-        let (job, bytes) = match &self.stock {
+        Ok(match &self.stock {
             Some(stock) => {
-                let bytes = stock.status().await?.bytes_in_use;
-                (Job::RehearseImport { bytes }, bytes)
+                let (bytes, listed) = (stock.status().await?.bytes_in_use, stock.members().await?.members);
+                Job::RehearseImport { bytes, listed }
             }
             None => {
                 let stock = stock::beside(stock::PROGRAM).context("stock etcd is gone")?;
-                let store = std::fs::read_dir(adapter.join("store"))?.flatten();
-                let bytes = store.flat_map(|file| file.metadata()).map(|file| file.len()).sum();
-                (Job::RehearseExport { etcdutl: steps::etcdutl()?, stock }, bytes)
+                Job::RehearseExport { etcdutl: steps::etcdutl()?, stock }
             }
-        };
-        check_free(&self.member.directory.member, COPIES * bytes + MARGIN_BYTES)?;
-        if self.from == Engine::Etcd {
-            check_free(adapter, bytes)?;
-        }
-        Ok(job)
+        })
     }
+}
+
+/// Fails while the v2 API is enabled. Its keys are not in etcd's database, so an import would drop them.
+pub fn check_v2(settings: &Settings) -> anyhow::Result<()> {
+    ensure!(
+        settings.given.text("enable-v2").is_none_or(|text| boolean(text) == Ok(false)),
+        "the journal has no v2 API, and would drop its keys: move them and their clients to v3, and remove --enable-v2"
+    );
+    Ok(())
+}
+
+/// Fails unless a cluster of this release of etcd can come back after a switch.
+async fn check_way_back_exists(
+    etcd: Release,
+    etcdutl: impl Future<Output = anyhow::Result<Release>>,
+) -> anyhow::Result<()> {
+    ensure!(etcd >= RELEASE_MIN, "there is no way back to etcd {etcd}: upgrade {} to {RELEASE_MIN}", stock::PROGRAM);
+    let etcdutl = etcdutl.await.context("there would be no way back")?;
+    ensure!(etcdutl == etcd, "there would be no way back: etcdutl is of etcd {etcdutl}: install the one of {etcd}");
+    Ok(())
+}
+
+async fn etcdutl_release() -> anyhow::Result<Release> {
+    let mut command = Command::new(steps::etcdutl()?);
+    let output = timeout(VERSION_MAX, command.arg("version").stdin(Stdio::null()).kill_on_drop(true).output()).await;
+    let text = output.ok().and_then(Result::ok).and_then(|output| String::from_utf8(output.stdout).ok());
+    let release = text.and_then(|text| Release::of(text.strip_prefix("etcdutl version: ")?));
+    release.context("`etcdutl version` fails: install the etcdutl of stock etcd's release")
 }
 
 async fn etcd_is_healthy(stock: &Handle, configured: &str) -> anyhow::Result<Healthy> {
@@ -373,5 +422,20 @@ async fn check_journals(cluster: &Cluster, own: &str) -> anyhow::Result<()> {
     match journals.iter().find(|journal| journal.parent.is_none() && !is_ours(&journal.name)) {
         Some(other) => bail!("the nodes also hold the journal `{}`: move or delete it first", other.name),
         None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_etcd_before_3_5_has_no_way_back() {
+        let check = |version| {
+            let release = Release::of(version).unwrap();
+            check_way_back_exists(release, async move { Ok(release) })
+        };
+        assert!(check("3.4.23").await.unwrap_err().to_string().contains("upgrade etcd.stock to 3.5"));
+        check("3.5.16").await.unwrap();
     }
 }

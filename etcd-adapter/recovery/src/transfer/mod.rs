@@ -228,6 +228,16 @@ impl Content {
         &self.state
     }
 
+    /// Ends all alarms in what is written from now on. The store keeps them.
+    pub fn disarm(&mut self) {
+        self.state.disarm();
+    }
+
+    /// Makes the store keep all that was replayed into it.
+    pub fn flush(&self) -> anyhow::Result<()> {
+        Ok(self.store.flush()?)
+    }
+
     /// The partition table that adapters will put in force, with quotas only where the table itself sets them.
     pub fn partitions(&self) -> anyhow::Result<Option<InForce>> {
         let source = partitions::Source::at(&self.state, self.state.revision());

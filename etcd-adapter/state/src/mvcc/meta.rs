@@ -53,6 +53,11 @@ impl State {
         self.sum_records();
     }
 
+    /// Ends all alarms, in a copy of the state that leaves its cluster.
+    pub fn disarm(&mut self) {
+        self.alarms.clear();
+    }
+
     fn sum_records(&mut self) {
         let leases = self.leases.iter().map(|(id, lease)| hash::of_lease(*id, lease));
         self.sums.leases = leases.fold(0, u128::wrapping_add);

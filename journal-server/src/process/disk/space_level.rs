@@ -105,6 +105,11 @@ impl SpaceThresholds {
         self.bytes[0]
     }
 
+    /// The `urgent` threshold, below which a leader refuses all entries of clients.
+    pub fn urgent(&self) -> u64 {
+        self.bytes[1]
+    }
+
     /// The new level, given the free space and the previous level `before`. `kept_free` is the space that is kept free
     /// for checkpoints. Only ordinary entries must leave it free, so it is added only to `low`, the threshold at which
     /// they are refused.
