@@ -125,7 +125,10 @@ impl Nodes {
                 continue;
             };
             if missing_since.elapsed() >= LOG_AFTER && logged.replace(missing.trouble) != Some(missing.trouble) {
-                tracing::warn!(trouble = %missing.trouble, "this member is not ready, because it has no vote: {missing}");
+                tracing::warn!(
+                    trouble = %missing.trouble,
+                    "this member is not ready, because it has no vote: {missing}"
+                );
             }
             let leads = answer.is_ok_and(|status| status.groups.iter().any(|group| group.leads()));
             if leads && missing.trouble == Trouble::SUPERVISOR_HANGS {
