@@ -102,3 +102,21 @@ async fn a_small_store_is_announced_and_its_alarm_allows_the_way_back() {
     wait_engine(&members, Engine::Etcd).await;
     writer.check(&members).await.unwrap();
 }
+
+/// With three members, writes would stop at the restart of another one.
+#[tokio::test]
+async fn a_member_whose_node_lacks_space_is_not_ready() {
+    let members = local_cluster::Deployment::members(1).prepare().await.unwrap();
+    let member = &members[0];
+    let Some(disk) = Disk::mount(&member.home().join("wal"), 2000) else { return };
+    member.set_flag("wal-dir", &disk.0.to_string_lossy());
+    members.start().await.unwrap();
+    disk.leave(100);
+    let is_unready = async || {
+        let page = member.page("/readyz").await;
+        page.is_ok_and(|page| page.status == 503 && page.body.contains("[-]vote failed: disk-low"))
+    };
+    member.wait_until("reporting its node's full disk", is_unready).await.unwrap();
+    disk.leave(2000);
+    member.wait_ready().await.unwrap();
+}
