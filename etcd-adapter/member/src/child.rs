@@ -97,7 +97,7 @@ async fn run_adapter(settings: Settings, plan: AdapterPlan) -> anyhow::Result<()
     }
     let nodes = Arc::new(Nodes { peers, own, address: settings.address.clone(), directory: directory.clone() });
     let keep_peer_urls: Option<KeepPeerUrls> = Some(Arc::new(move |urls| {
-        if let Err(error) = directory.keep_plain_peers(&urls) {
+        if let Err(error) = directory.keep_peer_tls(&urls) {
             tracing::warn!("cannot record which peers have no TLS: {error:#}");
         }
     }));

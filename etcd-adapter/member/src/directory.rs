@@ -5,7 +5,7 @@
 //! ```text
 //! member/snap            the guard file: a regular file where etcd needs a directory, so that stock etcd exits
 //! member/member.json     the record: how this member came to its journal
-//! member/plain-peers     the addresses of the members whose peer URLs have no TLS
+//! member/peer-tls        for each member's address, whether its peer URLs demand TLS
 //! member/journal/        the node's data directory (WAL-DIR/journal with --wal-dir)
 //! member/adapter/        the adapter's store (or ETCD_STORE_DIR)
 //! member/snap.etcd/      etcd's `snap` directory, while the guard file has its place
@@ -14,6 +14,7 @@
 //!
 //! All functions block, and every change is durable when its function returns.
 
+use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
@@ -35,7 +36,7 @@ const GUARD_FILE: &str = "snap";
 /// etcd's `snap` directory while the guard file is set.
 pub const ETCD_SNAP: &str = "snap.etcd";
 const RECORD: &str = "member.json";
-const PLAIN_PEERS: &str = "plain-peers";
+const PEER_TLS: &str = "peer-tls";
 
 const GUARD_TEXT: &str = "\
 This member keeps its data in a journal, which stock etcd cannot read. This file has the place of etcd's directory
@@ -165,23 +166,27 @@ impl Directory {
     }
 
     pub fn remove_record(&self) -> anyhow::Result<()> {
-        self.remove(PLAIN_PEERS)?;
+        self.remove(PEER_TLS)?;
         self.remove(RECORD)
     }
 
-    /// The addresses of the members whose peer URLs have no TLS. Empty if the file cannot be read, which is safe.
-    pub fn plain_peers(&self) -> Vec<String> {
-        self.read(PLAIN_PEERS).ok().flatten().unwrap_or_default()
+    /// For each address in the member list, whether all its peer URLs have TLS. Empty if the file cannot be read.
+    pub fn peer_tls(&self) -> BTreeMap<String, bool> {
+        self.read(PEER_TLS).ok().flatten().unwrap_or_default()
     }
 
-    /// Records those of the members' peer URLs that have no TLS. A directory that was emptied stays empty.
-    pub fn keep_plain_peers(&self, urls: &[String]) -> anyhow::Result<()> {
-        let plain = urls.iter().filter_map(|url| address_of(&config::url(url).ok().filter(|url| !url.tls)?).ok());
-        let plain: Vec<String> = plain.collect();
-        if plain == self.plain_peers() || !self.member.join(RECORD).exists() {
+    /// Records which of the members' peer URLs have TLS. A directory that was emptied stays empty.
+    pub fn keep_peer_tls(&self, urls: &[String]) -> anyhow::Result<()> {
+        let mut listed = BTreeMap::new();
+        for url in urls.iter().filter_map(|url| config::url(url).ok()) {
+            if let Ok(address) = address_of(&url) {
+                *listed.entry(address).or_insert(true) &= url.tls;
+            }
+        }
+        if listed == self.peer_tls() || !self.member.join(RECORD).exists() {
             return Ok(());
         }
-        self.write(PLAIN_PEERS, &plain)
+        self.write(PEER_TLS, &listed)
     }
 
     /// Reads the JSON file `member/NAME`. `None` if there is no such file.

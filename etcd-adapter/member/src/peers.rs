@@ -109,16 +109,18 @@ impl Peers {
 #[async_trait]
 impl Connector for Peers {
     /// A node knows only addresses, and the members' schemes differ while an operator turns on TLS. So a member that
-    /// has a certificate tries TLS first. A member whose own URL has TLS falls back to plain text only for a peer that
-    /// is listed without TLS, because an attacker could otherwise take any peer's place by failing the handshake.
+    /// has a certificate tries TLS first. It never falls back to plain text for a peer that is listed with TLS,
+    /// because an attacker could then take that peer's place by failing the handshake. The member's own URL decides
+    /// only for a peer that is not listed yet, because it comes from a flag that etcd ignores, and may be outdated.
     async fn connect(&self, address: &str) -> io::Result<Box<dyn Io>> {
         let scheme = self.own_url.text.split_once("://").map_or("http", |(scheme, _)| scheme.trim_end_matches('s'));
         let url = |tls: &str| config::url(&format!("{scheme}{tls}://{address}")).map_err(io::Error::other);
-        if self.own_url.tls || self.client.is_some() {
+        let directory = self.directory.clone();
+        let listed = tokio::task::spawn_blocking(move || directory.peer_tls()).await?;
+        let needs_tls = listed.get(address).copied().unwrap_or(self.own_url.tls);
+        if needs_tls || self.client.is_some() {
             let secured = self.open(&url("s")?, Some(NODE_PROTOCOL)).await;
-            let (directory, address) = (self.directory.clone(), address.to_owned());
-            let is_listed_plain = move || directory.plain_peers().contains(&address);
-            if secured.is_ok() || (self.own_url.tls && !tokio::task::spawn_blocking(is_listed_plain).await?) {
+            if secured.is_ok() || needs_tls {
                 return secured;
             }
         }
@@ -212,6 +214,24 @@ mod tests {
         settings.config.peers.local_address = "127.0.0.2".parse().ok();
         let _connection = Peers::new(&settings).unwrap().open(&url, None).await.unwrap();
         assert_eq!(listener.accept().await.unwrap().1.ip().to_string(), "127.0.0.2");
+    }
+
+    /// The member's own URL has no TLS, and the peer fails every handshake.
+    #[tokio::test]
+    async fn a_peer_that_is_listed_with_tls_never_gets_plain_text() {
+        let (listener, dir) = (std::net::TcpListener::bind("127.0.0.1:0").unwrap(), tempfile::tempdir().unwrap());
+        let address = listener.local_addr().unwrap().to_string();
+        std::thread::spawn(move || listener.incoming().for_each(drop));
+        let flags = format!("--data-dir={} --peer-auto-tls --listen-peer-urls=https://{address}", dir.path().display());
+        let settings = crate::settings::tests::load(&flags, &[]).unwrap();
+        etcd_server::front::self_signed::ensure(&settings.config).unwrap();
+        let peers = Peers::new(&settings).unwrap();
+        assert!(peers.client.is_some() && !peers.own_url.tls);
+        peers.directory.write_text("member.json", "").unwrap();
+        for (scheme, is_connected) in [("http", true), ("https", false)] {
+            peers.directory.keep_peer_tls(&[format!("{scheme}://{address}")]).unwrap();
+            assert_eq!(peers.connect(&address).await.is_ok(), is_connected, "{scheme}");
+        }
     }
 
     #[test]

@@ -192,7 +192,7 @@ impl<'a> Validation<'a> {
     async fn stable(&mut self) -> anyhow::Result<Healthy> {
         let before = self.known.healthy.take();
         let healthy = match &self.stock {
-            Some(stock) => etcd_is_healthy(stock, &self.member.settings.address).await?,
+            Some(stock) => etcd_is_healthy(stock, &self.member.settings).await?,
             None => self.journal_is_healthy().await?,
         };
         let since = before.filter(|(before, _)| *before == healthy).map(|(_, since)| since);
@@ -361,7 +361,7 @@ async fn etcdutl_release() -> anyhow::Result<Release> {
     release.context("`etcdutl version` fails: install the etcdutl of stock etcd's release")
 }
 
-async fn etcd_is_healthy(stock: &Handle, configured: &str) -> anyhow::Result<Healthy> {
+async fn etcd_is_healthy(stock: &Handle, settings: &Settings) -> anyhow::Result<Healthy> {
     stock.health().await.context("etcd is not healthy")?;
     let (list, id) = (stock.members().await?, stock.status().await?.id);
     let mut addresses = BTreeMap::new();
@@ -381,11 +381,17 @@ async fn etcd_is_healthy(stock: &Handle, configured: &str) -> anyhow::Result<Hea
     if let Some(member) = list.members.iter().find(|member| !is_active(member.id)) {
         bail!("the etcd of {} is not connected", member.name);
     }
-    let own = addresses.get(&id).context("this member is not listed")?.clone();
+    let (own, configured) = (addresses.get(&id).context("this member is not listed")?.clone(), &settings.address);
     ensure!(
-        own == configured,
+        own == *configured,
         "etcd lists this member at {own}, not at {configured}: correct --initial-advertise-peer-urls, or run \
          `etcdctl member update` if the member has moved"
+    );
+    // Until the journal has a member list, the flag decides whether the node's connections need TLS.
+    let mut urls = list.members.iter().filter(|member| member.id == id).flat_map(|member| &member.peer_urls);
+    ensure!(
+        settings.peer_url.tls || urls.any(|url| !url.starts_with("https:")),
+        "etcd lists this member with https: correct --initial-advertise-peer-urls"
     );
     let basis = format!("{:x} {addresses:x?}", list.cluster_id);
     Ok(Healthy { basis, addresses: addresses.into_values().collect(), own })
