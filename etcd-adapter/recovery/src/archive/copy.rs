@@ -146,8 +146,8 @@ impl Copier {
             Err(error) if error.is::<Foreign>() => {
                 if self.metrics.refuses.swap(1, Ordering::Relaxed) == 0 {
                     tracing::error!(
-                        "the journal is not archived, because {error}. To bring the archived cluster back, run \
-                         etcd-adapter restore --replace. To archive the new one, choose another --to"
+                        "the journal is not archived, because {error}. To archive it, choose another --to or \
+                         ETCD_ARCHIVE. Only to give up its data for the archived cluster, run restore --replace"
                     );
                 }
             }
