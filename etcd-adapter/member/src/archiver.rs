@@ -33,6 +33,7 @@ use super::metrics;
 use super::peers::{Nodes, PLAIN, Peers, own_cluster};
 use super::ports::Ports;
 use super::settings::Settings;
+use super::switch::space;
 
 /// Bounds of the backoff between two starts. An archiver that ran for the upper bound counts as having started.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
@@ -122,7 +123,11 @@ pub async fn work(settings: Settings, endpoints: Vec<String>, mut stop: Signal) 
     // A trial restore blocks its thread for short periods. This thread keeps the connections running meanwhile.
     let runtime = tokio::runtime::Handle::current();
     let archive = move || {
-        let work = || WorkDir::below(&std::env::temp_dir()).context("cannot write to the directory of TMPDIR");
+        let work = || {
+            // In a pod, this directory is usually on the member's disk, where a lack of space stops all writes.
+            space::check_copy(&settings, &std::env::temp_dir())?;
+            WorkDir::below(&std::env::temp_dir()).context("cannot write to the directory of TMPDIR")
+        };
         runtime.block_on(copier.run(async {
             tokio::select! {
                 biased;

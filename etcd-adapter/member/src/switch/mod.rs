@@ -23,7 +23,7 @@ mod kept;
 mod model;
 mod reader;
 mod rule;
-mod space;
+pub mod space;
 mod steps;
 mod takeover;
 mod validate;

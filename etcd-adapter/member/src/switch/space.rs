@@ -43,6 +43,17 @@ pub fn check_imported(settings: &Settings) -> anyhow::Result<()> {
     check(&for_journal(settings, &Directory::of(settings), store_bytes(settings)?)?)
 }
 
+/// Fails unless a second store fits below `dir`, and the journal accepts writes meanwhile.
+pub fn check_copy(settings: &Settings, dir: &Path) -> anyhow::Result<()> {
+    let (directory, bytes) = (Directory::of(settings), store_bytes(settings)?);
+    // Twice the size, because RocksDB writes merged files before it deletes their inputs.
+    let mut needs = vec![Need { writes: 2 * bytes, ..Need::at(settings, dir)? }];
+    needs.extend(for_journal(settings, &directory, bytes)?);
+    let device = needs[0].device;
+    needs.retain(|need| need.device == device);
+    check(&needs)
+}
+
 /// Fails unless the way back has room for a second store, etcd's snapshot, and etcd's new files. The adapter's reserve
 /// does not count, because a cluster that has reached it must be able to leave.
 pub fn check_way_back(settings: &Settings) -> anyhow::Result<()> {
@@ -132,6 +143,12 @@ mod tests {
         assert!(check_imported(&short).is_err() && check_way_back(&short).is_ok());
         assert!(check_way_in(&on_disk::<5120, 1088>(), 0).is_ok());
         assert!(check_way_back(&on_disk::<5120, 400>()).is_err(), "the node would refuse the steps of the switch");
+    }
+
+    #[test]
+    fn a_trial_restore_leaves_the_reserves_alone() {
+        assert!(check_copy(&on_disk::<5120, 750>(), Path::new("/nonexistent/tmp")).is_err());
+        assert!(check_copy(&on_disk::<5120, 1088>(), Path::new("/nonexistent/tmp")).is_ok());
     }
 
     /// Three copies, the segments, the ballast, and the node's 1 GiB with the next checkpoint, which exceed 15 %.
