@@ -55,7 +55,7 @@ async fn a_member_without_a_vote_serves_but_is_not_ready() {
     member.stop().await.unwrap();
     run("cp", &["-a", &data, &copy]);
     let mut is_quarantined = false;
-    while !is_quarantined {
+    for _ in 0..5 {
         writer.wait_for_write(other).await.unwrap();
         member.restart().await.unwrap();
         member.stop().await.unwrap();
@@ -68,7 +68,11 @@ async fn a_member_without_a_vote_serves_but_is_not_ready() {
             is_quarantined || status.ready
         };
         member.wait_until("quarantined or ready", has_settled).await.unwrap();
+        if is_quarantined {
+            break;
+        }
     }
+    assert!(is_quarantined, "the loss of entries was never detected");
     let advice = wait_without_vote(member, "node-quarantined").await;
     assert!(advice.ends_with("remove this member and add it again"), "{advice}");
     let is_refused = async || try_remove(other, other_id).await.unwrap_err().message().ends_with("unhealthy cluster");
