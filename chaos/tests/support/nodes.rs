@@ -15,8 +15,9 @@ use proto::Position;
 use tokio::net::TcpSocket;
 use tokio::time::{Instant, sleep};
 
-/// The longest interruption of appends that the tests allow when a leader is lost.
-pub const FAILOVER_MAX: Duration = Duration::from_secs(3);
+/// The longest interruption of appends that the tests allow when a leader is lost. It leaves room for a split
+/// vote, after which the election is repeated.
+pub const FAILOVER_MAX: Duration = Duration::from_secs(4);
 
 /// A cluster with a journal under load.
 pub struct ClusterTest {
