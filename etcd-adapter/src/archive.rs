@@ -30,7 +30,8 @@ pub const JOURNAL_PREFIX: &str = "journal:";
 #[derive(Subcommand)]
 #[command(after_help = "\
 Archives are `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX`, `az://CONTAINER/PREFIX` or directories. Credentials and \
-endpoints come from the variables of the providers' own tools (AWS_ACCESS_KEY_ID, AWS_ENDPOINT, ...).
+endpoints come from the variables of the providers' own tools (AWS_ACCESS_KEY_ID, AWS_ENDPOINT, ...). If \
+ETCD_ARCHIVE_KEY_FILE names a key file, the archive is encrypted, and every command that reads it needs that variable.
 
 Examples:
   etcd-adapter archive run --to s3://backup/prod --keep 14d --journal-endpoints 10.0.0.1:7400
@@ -191,15 +192,19 @@ async fn list(archive: &Archive) -> anyhow::Result<()> {
         let [timeline, journal, from, to, checkpoints, size] = cells;
         println!("{timeline:<47}  {journal:<16}  {from:<19}  {to:<19}  {checkpoints:>11}  {size:>9}");
     };
+    let timelines = archive.timelines().await?;
     row(["TIMELINE", "JOURNAL", "FIRST MOMENT (UTC)", "LAST MOMENT (UTC)", "CHECKPOINTS", "SIZE"]);
-    for (timeline, record) in archive.timelines().await? {
-        let name = record.map_or_else(|| "(unreadable)".to_owned(), |record| record.name);
-        let contents = archive.contents(timeline).await?;
+    for (timeline, record) in &timelines {
+        let name = record.as_ref().map_or("(unreadable)", |record| &record.name);
+        let contents = archive.contents(*timeline).await?;
         for stretch in contents.stretches() {
             let size = format!("{:.1} MB", stretch.bytes as f64 / 1e6);
             let (from, to) = (time(stretch.from_ms), time(stretch.to_ms));
-            row([&timeline.to_string(), &name, &from, &to, &stretch.checkpoints.to_string(), &size]);
+            row([&timeline.to_string(), name, &from, &to, &stretch.checkpoints.to_string(), &size]);
         }
+    }
+    if !timelines.is_empty() {
+        println!("The archive is {}encrypted.", if archive.has_key() { "" } else { "not " });
     }
     Ok(())
 }

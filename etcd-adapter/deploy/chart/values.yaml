@@ -97,6 +97,8 @@ archiver:
   # A Secret with variables such as AWS_ACCESS_KEY_ID, or a service account with access to the bucket.
   secretName: ""
   serviceAccountName: ""
+  # A Secret whose item archive.key encrypts the archive: see docs/operations/backup.md. Keep a copy outside the cluster.
+  keySecretName: ""
   # More flags of `etcd-adapter archive run`, such as --keep=14d.
   extraArgs: []
   resources:

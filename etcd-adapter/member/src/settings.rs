@@ -20,7 +20,7 @@ const FILE: &str = "config-file";
 const PEER_URL: &str = "http://localhost:2380";
 
 /// The member's own settings. Each is read from its variable, also beside a configuration file.
-const OWN: [&str; 8] = [
+const OWN: [&str; 9] = [
     "engine",
     "switch-after",
     "switch-pause-max",
@@ -29,6 +29,7 @@ const OWN: [&str; 8] = [
     "archive",
     "archive-every",
     "archive-keep",
+    "archive-key-file",
 ];
 
 /// Flags that the member acts on itself, each with its help. The adapter does not get them.
@@ -57,6 +58,7 @@ Every flag can also be set by a variable: ETCD_NAME for --name. These settings a
   ETCD_ARCHIVE            Archive continuously to s3://BUCKET/PREFIX, gs://..., az://... or an existing directory
   ETCD_ARCHIVE_EVERY      Longest time until an entry is archived [default: 30s]
   ETCD_ARCHIVE_KEEP       Keep the moments of this period in the archive [default: keep everything]
+  ETCD_ARCHIVE_KEY_FILE   File with the key that encrypts the archive [default: no encryption]
 
 The commands are those of etcd-adapter: import, restore, rebuild, archive, rehearse, compare, raise-level, partitions, \
 tier, usage and hash. `etcd COMMAND --help` describes each. `etcd journal` is the program journal, as in \

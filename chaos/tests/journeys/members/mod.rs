@@ -57,7 +57,10 @@ impl Journey {
     /// All three members write to one directory.
     async fn archive(&self) {
         self.operator.run("mkdir /mnt/backup").await.unwrap();
-        self.cluster.on_all(&page("backup").block("Archive members", "ETCD_ARCHIVE")).await;
+        let backup = page("backup");
+        self.operator.run(&backup.block("Encrypt the archive", "urandom")).await.unwrap();
+        self.cluster.on_all(&backup.block("Archive members", "install ")).await;
+        self.cluster.on_all(&backup.block("Archive members", "ETCD_ARCHIVE")).await;
     }
 
     /// A real Prometheus gets the page's jobs and the shipped rules.

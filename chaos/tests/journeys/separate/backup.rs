@@ -10,6 +10,9 @@ impl Journey {
         self.operator.run(&self.backup.block("Save a snapshot", "snapshot save")).await.unwrap();
         // The package makes this user, with the id of `journal.sysusers`.
         self.operator.run("install -d -o 60742 /mnt/backup").await.unwrap();
+        let make_key = self.backup.block("Encrypt the archive", "urandom");
+        self.operator.run(&make_key).await.unwrap();
+        self.operator.run(&make_key).await.expect_err("a second run keeps the key");
         let shell =
             self.own.shell().replacing("s3://backup/prod", "/mnt/backup").replacing("--every 30s", "--every 1s");
         shell.run(&self.backup.block("Archive continuously", "systemctl enable")).await.unwrap();
@@ -19,6 +22,21 @@ impl Journey {
         self.operator.until(verified).await.unwrap();
         let list = self.operator.run(&self.backup.block("Archive continuously", "archive list")).await.unwrap();
         assert_has(&list, "kubernetes");
+        assert_has(&list, "The archive is encrypted.");
+        self.operator.run("! grep -r kubernetes /mnt/backup").await.unwrap();
+        self.operator.replacing("archive.key", "other.key").run(&make_key).await.unwrap();
+        for (key, error) in [("", "it is encrypted: set"), ("pki/other.key", "encrypted with another key")] {
+            for command in [
+                "archive list --from /mnt/backup",
+                "archive serve --from /mnt/backup",
+                "archive run --to /mnt/backup --metrics-listen 127.0.0.1:0",
+                "restore --from /mnt/backup --file unused",
+                "rehearse --from /mnt/backup",
+            ] {
+                let script = format!("! ETCD_ARCHIVE_KEY_FILE={key} etcd-adapter {command} 2>&1");
+                assert_has(&self.operator.run(&script).await.unwrap(), error);
+            }
+        }
     }
 
     /// Waits until the newest moment of the archive has this revision.

@@ -27,6 +27,9 @@ spec:
       containers:
         - name: archiver
           {{- include "journal.container" . | nindent 10 }}
+          {{- if $values.keySecretName }}
+            - {name: ETCD_ARCHIVE_KEY_FILE, value: /key/archive.key}
+          {{- end }}
           {{- with $values.secretName }}
           envFrom: [{secretRef: {name: {{ . }}}}]
           {{- end }}
@@ -44,12 +47,18 @@ spec:
           volumeMounts:
             - {name: tls, mountPath: /tls}
             - {name: work, mountPath: /tmp}
+            {{- if $values.keySecretName }}
+            - {name: key, mountPath: /key}
+            {{- end }}
             {{- if $values.claimName }}
             - {name: archive, mountPath: /archive}
             {{- end }}
       volumes:
         - {name: work, emptyDir: {}}
         {{- include "journal.certificate" (list . "tls" "archiver") | nindent 8 }}
+        {{- with $values.keySecretName }}
+        - {name: key, secret: {secretName: {{ . }}, defaultMode: 288}}
+        {{- end }}
         {{- with $values.claimName }}
         - {name: archive, persistentVolumeClaim: {claimName: {{ . }}}}
         {{- end }}

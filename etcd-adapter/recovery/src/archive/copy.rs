@@ -24,6 +24,7 @@ use proto::{JournalId, JournalName, Position};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::archive::journal::bounds;
+use crate::archive::key::WrongKey;
 use crate::archive::moment::{Moment, last_part};
 use crate::archive::store::{Archive, Part, Timeline};
 use crate::metrics::{Metrics, now_ms};
@@ -123,17 +124,21 @@ impl Copier {
     }
 
     /// Copies until `stop` completes, then archives the entries that it has received. Returns the output of `stop`.
+    /// Fails at once if the archive has another key.
     pub async fn run<T>(&self, stop: impl Future<Output = T>) -> anyhow::Result<T> {
         let mut received = Received::default();
         let following = async {
             loop {
-                self.pause_after("journal", self.follow(&mut received).await).await;
+                match self.follow(&mut received).await {
+                    Err(error) if error.is::<WrongKey>() => return error,
+                    followed => self.pause_after("journal", followed).await,
+                }
             }
         };
         let stopped = tokio::select! {
             biased;
             stopped = stop => stopped,
-            never = following => never,
+            error = following => return Err(error),
         };
         let written = timeout(LAST_WRITE_MAX, self.write_received(&mut received)).await;
         written.unwrap_or_else(|elapsed| Err(elapsed.into())).context("the last entries are not archived")?;
@@ -286,7 +291,7 @@ impl Copier {
             );
         }
         let from = archived.unwrap_or(start).max(start);
-        tracing::info!(%timeline, %from, "archiving");
+        tracing::info!(%timeline, %from, encrypted = self.archive.has_key(), "archiving");
         let mut runs = journal.tail(from).await?;
         let mut due = None;
         loop {

@@ -4,10 +4,11 @@
 //! [`copy`] follows a journal and writes objects in the layout that [`store`] defines. [`journal`] presents these
 //! objects as a journal again, so a restore, an adapter or a verification can start from an archive just as from a
 //! running journal. [`as_of`] cuts a journal off at an earlier position and keeps new entries in memory. It works on
-//! archives and on running journals alike.
+//! archives and on running journals alike. [`key`] encrypts the objects.
 
 pub mod as_of;
 pub mod copy;
 pub mod journal;
+pub mod key;
 pub mod moment;
 pub mod store;

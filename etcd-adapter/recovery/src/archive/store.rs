@@ -16,6 +16,8 @@
 //!
 //! Objects are written once and never changed. Two programs that archive the same journal write the same entries, but
 //! may split them into different parts, so readers accept parts that overlap.
+//!
+//! With a key, every object is encrypted ([`key`]). Names and sizes are not.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
@@ -39,6 +41,8 @@ use proto::{Lineage, Position};
 use rustix::fs::Mode;
 use serde::{Deserialize, Serialize};
 use url::Url;
+
+use crate::archive::key::{self, Key, WrongKey};
 
 const FORMAT: u32 = 1;
 const COMPRESSION_LEVEL: i32 = 3;
@@ -140,11 +144,13 @@ impl Part {
 pub struct Archive {
     store: Arc<dyn ObjectStore>,
     root: Path,
+    key: Option<Arc<Key>>,
 }
 
 impl Archive {
     /// Opens `s3://BUCKET/PREFIX`, `gs://...`, `az://...` or a directory. Credentials and endpoints come from the
-    /// variables that the providers' own tools use, as in `AWS_ACCESS_KEY_ID` and `AWS_ENDPOINT`.
+    /// variables that the providers' own tools use, as in `AWS_ACCESS_KEY_ID` and `AWS_ENDPOINT`. The key comes
+    /// from the file that [`key::VARIABLE`] names.
     ///
     /// Opening a directory sets the umask of the process, so that only the owner can read the files and directories
     /// that the process creates. The archive holds all Secrets, and `object_store` has no setting for the mode.
@@ -168,6 +174,9 @@ impl Archive {
                 Url::from_directory_path(dir).map_err(|()| anyhow!("`{place}` is neither a URL nor a directory"))?
             }
         };
+        let variables = Vec::from_iter(variables);
+        let key_file = variables.iter().find(|(name, file)| name == key::VARIABLE && !file.is_empty());
+        let key = key_file.map(|(_, file)| Key::read(file)).transpose()?.map(Arc::new);
         let opened = object_store::parse_url_opts(&url, variables);
         let (store, root) = opened.with_context(|| format!("cannot open the archive {place}"))?;
         let store: Arc<dyn ObjectStore> = match url.scheme() {
@@ -179,7 +188,11 @@ impl Archive {
             }
             _ => store.into(),
         };
-        Ok(Archive { store, root })
+        Ok(Archive { store, root, key })
+    }
+
+    pub fn has_key(&self) -> bool {
+        self.key.is_some()
     }
 
     pub fn directory(&self, timeline: Timeline) -> Path {
@@ -198,30 +211,50 @@ impl Archive {
         self.checkpoints(timeline).join(number(position.0))
     }
 
+    /// The name of an object without the archive's prefix, so that an encrypted archive can be moved.
+    fn name<'a>(&self, path: &'a Path) -> &'a str {
+        path.as_ref().strip_prefix(self.root.as_ref()).unwrap_or(path.as_ref()).trim_start_matches('/')
+    }
+
+    /// Every object is read here, and written by [`Archive::put`], so that none escapes the encryption.
     async fn get(&self, path: &Path) -> anyhow::Result<Bytes> {
-        let read = async { self.store.get(path).await?.bytes().await };
+        let read =
+            async { key::decrypt(self.key.as_deref(), self.name(path), self.store.get(path).await?.bytes().await?) };
         read.await.with_context(|| format!("cannot read {path} from the archive"))
     }
 
     async fn put(&self, path: &Path, payload: Vec<u8>) -> anyhow::Result<()> {
-        let written = self.store.put(path, PutPayload::from(payload)).await;
-        written.map(drop).with_context(|| format!("cannot write {path} to the archive"))
+        let written = async {
+            let stored = key::encrypt(self.key.as_deref(), self.name(path), payload)?;
+            anyhow::Ok(self.store.put(path, PutPayload::from(stored)).await?)
+        };
+        written.await.map(drop).with_context(|| format!("cannot write {path} to the archive"))
     }
 
     /// All timelines, each with the metadata of its journal if that can be read. A timeline that was partly deleted
     /// must not make the others unusable. It is still listed, so that a restore never takes an older one in its place.
+    ///
+    /// Fails with [`WrongKey`] if the key suits no record. Readers and the copier begin here, so the copier never takes
+    /// the archive of another key for an empty one, and never mixes two keys in it.
     pub async fn timelines(&self) -> anyhow::Result<Vec<(Timeline, Option<JournalRecord>)>> {
         let listed = self.store.list_with_delimiter(Some(&self.root)).await.context("cannot list the archive")?;
-        let mut timelines = Vec::new();
+        let (mut timelines, mut wrong_key) = (Vec::new(), None);
         for directory in listed.common_prefixes {
             if let Some(timeline) = directory.filename().and_then(Timeline::parse) {
                 let is_missing = |error: &object_store::Error| matches!(error, object_store::Error::NotFound { .. });
                 match self.record(timeline).await {
                     // A store that does not answer proves nothing about the record.
                     Err(error) if error.downcast_ref().is_some_and(|error| !is_missing(error)) => return Err(error),
-                    record => timelines.push((timeline, record.ok())),
+                    Err(error) => {
+                        wrong_key = error.is::<WrongKey>().then_some(error).or(wrong_key);
+                        timelines.push((timeline, None));
+                    }
+                    Ok(record) => timelines.push((timeline, Some(record))),
                 }
             }
+        }
+        if let Some(error) = wrong_key.filter(|_| timelines.iter().all(|(_, record)| record.is_none())) {
+            return Err(error);
         }
         timelines.sort_by_key(|(timeline, _)| *timeline);
         Ok(timelines)
@@ -275,19 +308,19 @@ impl Archive {
         let records = stream::iter(directories).map(|directory| async move {
             let position = directory.filename().and_then(|name| name.parse().ok()).map(Position);
             let position = position.with_context(|| format!("{directory} is not a checkpoint directory"))?;
-            match self.store.get(&directory.clone().join("registered")).await {
-                Ok(record) => {
-                    let read = read_record(position, &record.bytes().await?);
-                    // Skip a damaged record, because a restore can use the other checkpoints.
-                    let read = read.inspect_err(
-                        |why| tracing::error!(%directory, "the record of an archived checkpoint is damaged: {why}"),
-                    );
-                    anyhow::Ok(read.ok())
-                }
+            let read = self.get(&directory.clone().join("registered")).await;
+            let error = match read.and_then(|record| read_record(position, &record)) {
+                Ok(checkpoint) => return Ok(Some(checkpoint)),
+                Err(error) => error,
+            };
+            match error.downcast_ref() {
                 // `registered` is written last, so the checkpoint is still being copied, or its copy was abandoned.
-                Err(object_store::Error::NotFound { .. }) => Ok(None),
-                Err(error) => Err(error).with_context(|| format!("cannot read {directory} from the archive")),
+                Some(object_store::Error::NotFound { .. }) => {}
+                Some(_) => return Err(error),
+                // Skip a damaged record, because a restore can use the other checkpoints.
+                None => tracing::error!(%directory, "the record of an archived checkpoint is damaged: {error:#}"),
             }
+            Ok(None)
         });
         let records: Vec<Option<Registered>> = records.buffer_unordered(RECORDS_AT_ONCE).try_collect().await?;
         let mut checkpoints: Vec<Registered> = records.into_iter().flatten().collect();
@@ -614,6 +647,49 @@ mod tests {
         let timelines = archive.timelines().await.unwrap().into_iter();
         let names: BTreeSet<_> = timelines.map(|(timeline, record)| (timeline, record.map(|it| it.name))).collect();
         assert_eq!(names, [(TIMELINE, None), (whole, Some("whole".to_owned()))].into());
+    }
+
+    /// Opens the archive in `dir/archive` with a key of equal bytes, or without a key.
+    fn open_in(dir: &std::path::Path, archive: &str, key: Option<char>) -> Archive {
+        let variable = key.map(|letter| {
+            std::fs::write(dir.join("key"), format!("{}A=", letter.to_string().repeat(42))).unwrap();
+            (key::VARIABLE.to_owned(), dir.join("key").display().to_string())
+        });
+        Archive::open_with(dir.join(archive).to_str().unwrap(), variable).unwrap()
+    }
+
+    #[tokio::test]
+    async fn an_archive_opens_only_with_its_own_key_also_after_a_move() {
+        let (dir, journal) = (tempfile::tempdir().unwrap(), MemoryJournal::new("a").describe().await.unwrap());
+        open_in(dir.path(), "plain", None).begin(&journal).await.unwrap();
+        open_in(dir.path(), "first", Some('a')).begin(&journal).await.unwrap();
+        std::fs::rename(dir.path().join("first"), dir.path().join("moved")).unwrap();
+        let timelines = async |archive, key| open_in(dir.path(), archive, key).timelines().await;
+        assert!(timelines("moved", Some('a')).await.unwrap()[0].1.is_some());
+        for (archive, key, wrong) in [
+            ("moved", None, WrongKey::Missing),
+            ("moved", Some('b'), WrongKey::Other),
+            ("plain", Some('a'), WrongKey::Unused),
+        ] {
+            assert_eq!(timelines(archive, key).await.unwrap_err().downcast_ref(), Some(&wrong));
+        }
+    }
+
+    #[tokio::test]
+    async fn an_encrypted_archive_refuses_exchanged_and_forged_objects() {
+        let dir = tempfile::tempdir().unwrap();
+        let (archive, forger) = (open_in(dir.path(), "archive", Some('a')), open_in(dir.path(), "archive", None));
+        let part = archive.write(&archive.entries(TIMELINE), vec![run(1, 5)]).await.unwrap();
+        let other = archive.write(&archive.checkpoint(TIMELINE, Position(3)), vec![run(1, 5)]).await.unwrap();
+        assert_eq!(archive.read(&part).await.unwrap(), archive.read(&other).await.unwrap());
+        archive.store.copy(&other.path, &part.path).await.unwrap();
+        assert!(format!("{:#}", archive.read(&part).await.unwrap_err()).contains("exchanged for another object"));
+
+        forger.write(&archive.entries(TIMELINE), vec![run(1, 5)]).await.unwrap();
+        assert_eq!(archive.read(&part).await.unwrap_err().downcast_ref(), Some(&WrongKey::Unused));
+        archive.register(TIMELINE, checkpoint(3)).await.unwrap();
+        forger.register(TIMELINE, checkpoint(4)).await.unwrap();
+        assert_eq!(archive.contents(TIMELINE).await.unwrap().checkpoints, [checkpoint(3)]);
     }
 
     #[tokio::test]
