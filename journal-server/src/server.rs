@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use journal_client::tls::Handshakes;
 use journal_client::transport::{self, ChannelOptions};
-use journal_client::{Cluster, Connector, Settings};
+use journal_client::{Cluster, Connector, Settings, Survey};
 use proto::journal::retirement_server::RetirementServer;
 use proto::journal::{catalogue_server::CatalogueServer, cluster_server::ClusterServer, journal_server::JournalServer};
 use proto::peer::peer_server::PeerServer;
@@ -71,6 +71,18 @@ fn unusable(error: impl Into<anyhow::Error>) -> Failure {
     failure(ExitReason::of(&error), error)
 }
 
+/// Refuses the data directory of another node. A copy would run with that node's id, and the node of this name would
+/// never be replaced. The node of a member of the program `etcd` is named after its address, which may change.
+fn check_name(identity: &Identity, config: &Config) -> Result<(), Failure> {
+    let (file, own, dir) = (identity.file(), &config.name, config.data_dir.display());
+    let Some(name) = file.name().filter(|name| name != own && !Survey::is_etcd_member(own)) else { return Ok(()) };
+    let why = format!(
+        "{dir} is the data directory of the node `{name}`, but this node is `{own}`: correct --name or --data-dir. If \
+         the directory is a copy, move it away: `{own}` then starts empty, and the cluster takes it in"
+    );
+    Err(failure(ExitReason::DataDir, why))
+}
+
 impl Server {
     /// Opens the data directory, binds the sockets, and continues in the background: forms or joins a cluster, opens
     /// groups, serves.
@@ -106,6 +118,7 @@ impl Server {
             let (env, data_dir) = (env.clone(), data_dir.clone());
             env.clone().blocking(move || Identity::open(env, &data_dir)).await.map_err(unusable)?
         };
+        check_name(&identity, &config)?;
         let retired = RetiredLogs::find(env.clone(), &data_dir).await.map_err(unusable)?;
         // A node that has retired waits to be added, as with `--join`.
         if config.start == Start::Resume && identity.cluster().is_none() && retired.listed().is_empty() {

@@ -62,17 +62,17 @@ impl Drop for Nodes {
 }
 
 #[tokio::test]
-async fn a_node_started_short_of_space_reports_it() {
+async fn a_node_short_of_space_reports_it_and_is_not_ready() {
     let nodes = Nodes::start(&["18MiB"]);
     let deadline = Instant::now() + Duration::from_secs(30);
     let status = loop {
         match nodes.client.admin().status(&nodes.addresses[0]).await {
-            Ok(status) if status.ready => break status,
+            Ok(status) if status.troubles.iter().map(|it| it.starts_with("disk-low: ")).eq([true]) => break status,
             other => assert!(Instant::now() < deadline, "{other:?}"),
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     };
-    assert!(status.troubles.iter().any(|trouble| trouble.starts_with("disk-low: ")), "{:?}", status.troubles);
+    assert!(status.live && !status.ready, "a majority that needs this node refuses entries");
     let mut check = Command::new(env!("CARGO_BIN_EXE_journal"));
     check.args(["--journal-endpoints", &nodes.addresses[0], "status", "--check"]).stdout(Stdio::null());
     assert_eq!(check.status().unwrap().code(), Some(1));

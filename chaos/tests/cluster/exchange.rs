@@ -170,16 +170,17 @@ async fn a_rolling_reboot_copies_no_data_anew() {
 
 #[tokio::test]
 #[ignore = "takes half a minute: make soak runs it"]
-async fn an_operator_may_finish_what_the_cluster_has_begun() {
+async fn an_operator_may_race_the_cluster_for_an_empty_node() {
     let mut test = begin(0, 4 * REPLACE_AFTER).await;
+    let old = id_of(&test, 1).await.to_string();
     let (new, _) = unmount(&test, 1).await;
-    wait_until(&test, "the empty node is admitted", |view| has_role(view, new, "learner")).await;
-    // The tool refuses the name with code 2 if the new node answers too late, because both members are then silent.
-    let (tool, address) = (tool(&test), test.cluster.node(1).endpoint().to_string());
-    let replace = async || tool.code(&["members", "replace", "n2", &address]) == 0;
-    eventually("the tool has recorded the change", TIMEOUT, replace).await;
-    let view = wait_until(&test, "it votes", |view| has_role(view, new, "voter") && is_whole(view, 3)).await;
-    assert_eq!(steps(&view), ["admit"]);
+    eventually("the empty node is admitted", TIMEOUT, async || {
+        test.cluster.status(1).await.is_ok_and(|status| !status.cluster_id.is_empty())
+    })
+    .await;
+    // The command is refused if the cluster is first.
+    tool(&test).run(&["members", "replace", &old, &test.cluster.node(1).endpoint().to_string()], "");
+    wait_until(&test, "it votes", |view| has_role(view, new, "voter") && is_whole(view, 3)).await;
     test.end().await;
     test.assert_same_entries_on(1).await;
 }
@@ -189,7 +190,7 @@ async fn an_operator_may_finish_what_the_cluster_has_begun() {
 async fn no_step_is_taken_if_automatic_exchange_is_off() {
     let test = begin(1, Duration::ZERO).await;
     unmount(&test, 1).await;
-    // With the default setting, the first step would come after 55 s.
+    // With the default setting, the spare would get the vote after 55 s at the latest.
     sleep(Duration::from_secs(70)).await;
     assert_eq!(steps(&wait_until(&test, "the nodes answer", |_| true).await), [""; 0]);
 }

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use journal_client::Change;
 use local_cluster::proxy::Proxy;
-use proto::NodeId;
+use local_cluster::{Cluster, Options};
+use proto::{JournalId, NodeId};
 
-use crate::support::{append, eventually, start_with_proxies, wait_for_change};
+use crate::support::{append, eventually, give_leadership, start_with_proxies, wait_for_change};
 
 #[tokio::test]
 async fn the_leader_uses_the_new_address_of_a_follower() {
@@ -30,4 +31,34 @@ async fn the_leader_uses_the_new_address_of_a_follower() {
     let last = append(&journal, "after").await.unwrap();
     eventually("the follower gets the entry", Duration::from_secs(10), async || group().await.tail > last.0).await;
     assert_eq!(group().await.term, term, "there was an election");
+}
+
+/// The third node is down, so a wrong address of another node costs the majority.
+#[tokio::test]
+async fn a_wrong_address_is_refused_or_can_be_corrected() {
+    // Only the first node reaches itself at this address, as if the operator had typed `localhost`.
+    const LOCAL: &str = "127.0.0.1:1";
+    let cluster = Cluster::prepare(Options::default()).await.unwrap();
+    let address = |number: usize| cluster.node(number).endpoint().to_string();
+    cluster.node(0).set_flags([format!("--dial={LOCAL}={}", address(0))]);
+    cluster.nodes().iter().for_each(|node| node.start().unwrap());
+    cluster.wait_ready().await.unwrap();
+    let (journal, admin) = (cluster.journal("moving").await.unwrap(), cluster.client().unwrap().admin());
+    let node = NodeId(cluster.status(0).await.unwrap().node_id);
+    cluster.node(2).kill9();
+    give_leadership(&cluster, JournalId::SYSTEM, 0).await;
+    give_leadership(&cluster, journal.id(), 1).await;
+    let set = async |address: &str| admin.change_members(Change::SetAddress { node, address: address.into() }).await;
+
+    for (wrong, why) in [(address(2), "no node answers at"), (address(1), "another node, n2")] {
+        let refused = set(&wrong).await.unwrap_err().to_string();
+        assert!(refused.contains(why), "{refused}");
+    }
+    append(&journal, "nothing has changed").await.unwrap();
+
+    set(LOCAL).await.unwrap();
+    // The change either stays pending or takes the journal's majority, depending on which leader is first.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    wait_for_change(&admin, &set(&address(0)).await.unwrap()).await;
+    eventually("appends work", Duration::from_secs(60), async || append(&journal, "after").await.is_ok()).await;
 }

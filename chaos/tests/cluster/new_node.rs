@@ -3,16 +3,53 @@
 use std::time::Duration;
 
 use journal_client::Change;
+use local_cluster::check::traffic::Load;
 use local_cluster::{Cluster, Options};
 use proto::NodeId;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::first_session::Tool;
 use crate::support::{ClusterTest, eventually, wait_for_change};
 
+/// Without automatic exchange, which would take the node in.
+fn by_hand() -> Options {
+    Options { flags: vec!["--replace-after=0".into()], ..Options::default() }
+}
+
+/// The settings are the defaults. Each node is wiped as soon as the one before it is ready.
+#[tokio::test]
+async fn nodes_may_be_wiped_one_by_one_as_soon_as_they_are_ready() {
+    let load = Load { appenders: 2, streamers: 1, think_time: Duration::from_millis(20), ..Load::default() };
+    let mut test = ClusterTest::begin_with_load(Options::default(), load).await;
+    for (number, node) in test.cluster.nodes().iter().enumerate() {
+        node.kill9();
+        node.wipe().unwrap();
+        let started = Instant::now();
+        node.start().unwrap();
+        eventually("the node is ready", Duration::from_secs(120), async || node.ready().await.is_ok()).await;
+        println!("    {} is ready after {:.1?}", node.name(), started.elapsed());
+        let status = test.cluster.status(number).await.unwrap();
+        assert!(status.groups.iter().all(|group| group.voters.contains(&status.node_id)), "ready without a vote");
+    }
+    test.wait_for_appends().await;
+    test.end().await;
+}
+
+#[tokio::test]
+async fn a_node_does_not_start_on_the_directory_of_another() {
+    let cluster = Cluster::start(Options::default()).await.unwrap();
+    let (first, second) = (cluster.node(0), cluster.node(1));
+    [first, second].into_iter().for_each(|node| node.kill9());
+    std::fs::remove_dir_all(second.dir()).unwrap();
+    std::fs::rename(first.dir(), second.dir()).unwrap();
+    second.start().unwrap();
+    assert_eq!(second.wait_end(Duration::from_secs(60)).await.and_then(|end| end.code()), Some(3));
+    assert!(second.log_end().contains("of the node `n1`, but this node is `n2`"), "{}", second.log_end());
+}
+
 #[tokio::test]
 async fn a_wiped_node_is_a_new_node_and_must_be_added_again() {
-    let mut test = ClusterTest::begin().await;
+    let mut test = ClusterTest::begin_with(by_hand()).await;
     let wiped = test.follower().await;
     let node = test.cluster.node(wiped);
     let old = NodeId(test.cluster.status(wiped).await.unwrap().node_id);
@@ -39,7 +76,7 @@ async fn a_wiped_node_is_a_new_node_and_must_be_added_again() {
 
 #[tokio::test]
 async fn the_tool_reports_and_replaces_a_wiped_member() {
-    let cluster = Cluster::start(Options::default()).await.unwrap();
+    let cluster = Cluster::start(by_hand()).await.unwrap();
     let tool = Tool { endpoints: cluster.endpoints().join(",") };
     tool.stdout(&["create", "kept"]);
     tool.stdout(&["append", "kept", "before the disk was lost"]);

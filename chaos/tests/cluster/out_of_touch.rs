@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use journal_client::{Entry, Journal, ReadJournal};
+use proto::JournalId;
 
-use crate::support::{eventually, start_with_proxies};
+use crate::support::{eventually, give_leadership, start_with_proxies};
 
 #[tokio::test]
 async fn a_follower_without_leader_contact_is_not_ready() {
@@ -19,6 +20,20 @@ async fn a_follower_without_leader_contact_is_not_ready() {
     .await;
     cluster.heal();
     eventually("the follower is ready again", Duration::from_secs(10), async || follower.ready().await.is_ok()).await;
+}
+
+#[tokio::test]
+async fn one_broken_link_between_two_leaders_leaves_all_nodes_ready() {
+    let (cluster, journal, _) = start_with_proxies("linked").await;
+    give_leadership(&cluster, JournalId::SYSTEM, 0).await;
+    give_leadership(&cluster, journal.id(), 1).await;
+    cluster.link(0, 1).hold();
+    cluster.link(1, 0).hold();
+    eventually("the third node leads both journals", Duration::from_secs(60), async || {
+        cluster.status(2).await.is_ok_and(|status| status.groups.iter().all(|group| group.leads()))
+    })
+    .await;
+    cluster.wait_ready().await.unwrap();
 }
 
 /// One-way delay of the links to the restarted node. It makes catching up slow enough to observe.

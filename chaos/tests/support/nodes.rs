@@ -11,7 +11,7 @@ use local_cluster::check::history::History;
 use local_cluster::check::traffic::{Load, Traffic, read_all, read_to};
 use local_cluster::check::{Verdict, check};
 use local_cluster::{Cluster, Options};
-use proto::Position;
+use proto::{JournalId, NodeId, Position};
 use tokio::net::TcpSocket;
 use tokio::time::{Instant, sleep};
 
@@ -162,4 +162,14 @@ impl Connector for FromAnotherAddress {
 
 pub async fn append(journal: &RemoteJournal, text: &str) -> Result<Position, journal_client::AppendError> {
     journal.append(journal_client::Entry::new(text.to_owned())).await
+}
+
+/// Makes this node the leader of a journal.
+pub async fn give_leadership(cluster: &Cluster, journal: JournalId, number: usize) {
+    let (admin, id) = (cluster.client().unwrap().admin(), NodeId(cluster.status(number).await.unwrap().node_id));
+    eventually("the node leads", Duration::from_secs(60), async || {
+        let _ = admin.transfer_leader(journal, Some(id)).await;
+        cluster.status(number).await.is_ok_and(|status| status.group(journal).is_some_and(|group| group.leads()))
+    })
+    .await;
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use journal_client::Survey;
 use proto::journal::{self as wire, change_members_request, cluster_server};
 use proto::peer::control_request;
 use proto::{JournalName, NodeId};
@@ -268,6 +269,11 @@ impl ClusterService {
             Change::SetAddress(set) => {
                 let record = context.groups.with_catalogue(|c| c.members.get(&set.node_id).cloned());
                 let old = record.ok_or_else(|| invalid("that node is not a member"))?.member;
+                // A wrong address can cost the majority that its correction needs. The node of a member of the program
+                // `etcd` follows the member list, which names a new address before the member moves there, as in etcd.
+                if !Survey::is_etcd_member(&old.name) {
+                    self.node.check_address(set.node_id, &set.address).await?;
+                }
                 // A name that is the address moves with it, so that another node can join at the old address.
                 let name = if old.name == old.address { set.address.clone() } else { old.name };
                 MemberChange::SetAddress { node: set.node_id, member: Member { name, address: set.address } }

@@ -130,8 +130,9 @@ impl peer_server::Peer for PeerService {
 
     async fn probe(&self, request: Request<wire::ProbeRequest>) -> Result<Response<wire::ProbeReply>, Status> {
         self.admit_node(request.extensions())?;
-        self.retirement.on_superseded(&request.get_ref().superseded).await;
-        Ok(Response::new(wire::ProbeReply { superseded: self.retirement.superseded(), ..self.node.forming.probe() }))
+        self.retirement.on_supersession(request.get_ref().supersession.as_ref()).await;
+        let supersession = self.retirement.supersession();
+        Ok(Response::new(wire::ProbeReply { supersession, ..self.node.forming.probe() }))
     }
 
     async fn offer(&self, request: Request<wire::OfferRequest>) -> Result<Response<wire::OfferReply>, Status> {

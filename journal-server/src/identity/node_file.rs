@@ -107,6 +107,13 @@ impl NodeFile {
         NodeFile { node_id, cluster: None, groups: BTreeMap::new() }
     }
 
+    /// The name under which the cluster knows this node. `None` until the node has stored a membership that lists it.
+    pub fn name(&self) -> Option<&str> {
+        let founders = self.cluster.iter().flat_map(|cluster| &cluster.members);
+        let mut members = self.groups.values().flatten().chain(founders);
+        members.find(|member| member.node_id == self.node_id).map(|member| member.name.as_str())
+    }
+
     /// Reads the file; blocks.
     pub fn load(fs: &dyn Fs, path: &Path) -> Result<NodeFile, NodeFileError> {
         NodeFile::decode(&read(fs, path)?)

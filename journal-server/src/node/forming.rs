@@ -208,7 +208,7 @@ impl Forming {
     }
 
     pub(super) async fn ask(&self, address: &str) -> Result<ProbeAnswer, String> {
-        let request = self.stamped(wire::ProbeRequest { list_hash: self.list_hash(), superseded: Vec::new() });
+        let request = self.stamped(wire::ProbeRequest { list_hash: self.list_hash(), supersession: None });
         let mut client = PeerClient::new(self.0.dial.channel(address));
         let reply = tokio::time::timeout(ASK_TIMEOUT, client.probe(request)).await;
         let reply = reply.map_err(|_| "no answer in time".to_owned())?.map_err(text)?.into_inner();

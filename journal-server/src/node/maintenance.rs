@@ -25,12 +25,12 @@ const EXCHANGE_INTERVAL: Duration = Duration::from_millis(500);
 const EXCHANGE_INTERVAL_STARTING: Duration = Duration::from_millis(20);
 
 /// Exchanges health reports with the peers, adds up the disk space of the journals, decides readiness, and transfers
-/// leaderships away when the disk is slow or short of space. Runs until the node stops.
+/// leaderships away when the disk is slow or short of space, or a link is broken. Runs until the node stops.
 pub async fn run(node: Arc<Node>, groups: Arc<Groups>, disk: Disk, starting: Check, stop: CancellationToken) {
     let (mut transfers, mut space_levels) = (disk.transfers(), disk.space_levels());
     let mut changes = Changes::default();
     let mut gauges = Gauges::default();
-    let mut readiness = Readiness::new(starting);
+    let mut readiness = Readiness::new(&node.health, starting);
     let mut transfer_requested = false;
     let mut support = Support::default();
     let mut raising: Option<JoinHandle<()>> = None;
@@ -53,6 +53,7 @@ pub async fn run(node: Arc<Node>, groups: Arc<Groups>, disk: Disk, starting: Che
                     {
                         own_groups.shared().peers.quarantined().on_report();
                     }
+                    node.links.lock().on_answer(id, &health.reaches, Instant::now());
                     node.on_report(NodeId(id), health);
                 }
             });
@@ -63,6 +64,7 @@ pub async fn run(node: Arc<Node>, groups: Arc<Groups>, disk: Disk, starting: Che
         let quarantined = |id: &u64| groups.shared().peers.quarantined().contains(*id);
         node.peer_disks.lock().set_quarantined(status.nodes.keys().copied().filter(quarantined).collect());
         node.transfer_when_short_of_space(&groups).await;
+        node.transfer_around_broken_link(&groups).await;
         // The disk monitor asks for a transfer of the leaderships when the disk is slow. At that moment there may be no
         // other node that is fit to lead, and the monitor repeats its request only rarely. So keep the request pending
         // for as long as the disk stays slow.
@@ -91,7 +93,8 @@ pub async fn run(node: Arc<Node>, groups: Arc<Groups>, disk: Disk, starting: Che
                 }
             }));
         }
-        readiness.update(&node.health, readiness::troubles(node.is_removed(), &groups));
+        let missing_vote = readiness::missing_vote(&groups);
+        readiness.update(&node.health, readiness::troubles(node.is_removed(), &groups), missing_vote);
         let pause = if readiness.is_starting() { EXCHANGE_INTERVAL_STARTING } else { EXCHANGE_INTERVAL };
         tokio::select! {
             biased;

@@ -65,6 +65,7 @@ async fn reconcile_once(groups: &Arc<Groups>) -> anyhow::Result<bool> {
     // `get` fails only if the node is stopping, and then there is nothing to do.
     let Ok(system) = groups.get(JournalId::SYSTEM.0) else { return Ok(false) };
     report_lost_entries(groups).await;
+    redial_moved_members(groups);
     let leads = |group: &Arc<Group>| matches!(group.leadership(), Leadership::Leading { .. });
     let led: Vec<_> = groups.all().into_iter().filter(leads).collect();
     let Some(one) = led.first() else {
@@ -100,6 +101,21 @@ async fn reconcile_once(groups: &Arc<Groups>) -> anyhow::Result<bool> {
         }
     }
     Ok(busy)
+}
+
+/// A leader that has lost its majority through a wrong address can take no step that corrects the address. So it
+/// connects to the addresses that the catalogue has now.
+fn redial_moved_members(groups: &Groups) {
+    groups.with_catalogue(|catalogue| {
+        for group in groups.all().iter().filter(|_| catalogue.change.is_some()) {
+            let status = group.status();
+            for (node, record) in catalogue.members.iter().filter(|_| status.role == Role::Leader) {
+                if status.nodes.get(node).is_some_and(|member| member.address != record.member.address) {
+                    group.replica().dial(*node, &record.member.address);
+                }
+            }
+        }
+    });
 }
 
 /// Records the members that the cluster was formed with. The first leader of `system` does this.

@@ -9,6 +9,7 @@ pub mod forming;
 pub(crate) mod gauges;
 mod history;
 mod level;
+mod links;
 pub mod maintenance;
 pub mod membership;
 pub(crate) mod peer_disks;
@@ -27,12 +28,13 @@ use tokio::time::Instant;
 
 use crate::config::Config;
 use crate::identity::{Identity, Member};
-use crate::journal::Admission;
 use crate::journal::repair::registry::Repairs;
+use crate::journal::{Admission, Group};
 use crate::node::catalogue::Groups;
 use crate::node::exchange::checks::Checks;
 use crate::node::forming::Forming;
 use crate::node::history::History;
+use crate::node::links::Links;
 use crate::node::peer_disks::{DiskReport, PeerDisks};
 use crate::process::disk::{Disk, DiskHealth, SpaceLevel, UrgentRateLimit};
 use crate::process::health::{Check, Health};
@@ -50,6 +52,7 @@ pub struct Node {
     repairs: Arc<Repairs>,
     started: Instant,
     peer_disks: Mutex<PeerDisks>,
+    links: Mutex<Links>,
     checks: Mutex<Checks>,
     pub history: Mutex<History>,
     removal: RemovalStatus,
@@ -135,6 +138,7 @@ impl Node {
             repairs,
             started: Instant::now(),
             peer_disks: Mutex::default(),
+            links: Mutex::default(),
             checks: Mutex::new(Checks::new(config.replace_after)),
             history: Mutex::default(),
             removal: RemovalStatus::default(),
@@ -160,7 +164,7 @@ impl Node {
             sync_p99_us: self.disk.sync_times().p99.as_micros() as u64,
             level: self.identity.level(),
             checkpoints_held: groups.checkpoints_held(),
-            ready: self.health.ready(),
+            serves: self.health.serves(),
             zone: self.zone.clone(),
             ..NodeHealth::default()
         }
@@ -174,7 +178,8 @@ impl Node {
         // `node` also counts as quarantined if this node, as a leader, has detected that `node` lost entries. The
         // catalogue may not say so yet, because it may have no leader to record the loss.
         let you_are_quarantined = groups.all().iter().any(|it| it.replica().acknowledged().is_quarantined(node.0));
-        NodeHealth { catalogue_applied, you_left, you_are_quarantined, ..self.health_report(groups) }
+        let reaches = self.links.lock().reached(Instant::now()).into_iter().collect();
+        NodeHealth { catalogue_applied, you_left, you_are_quarantined, reaches, ..self.health_report(groups) }
     }
 
     /// Whether this node was removed from its cluster, as far as other nodes have reported.
@@ -239,6 +244,33 @@ impl Node {
         let failed = self.peer_disks.lock().can_take_over(self.disk.space_level(), false)
             && !groups.hand_over(|id| self.peer_disks.lock().has_space_to_lead(id)).await;
         self.handover.failed.store(failed, Ordering::Relaxed);
+    }
+
+    /// If another voter reaches members that this node does not, transfers this node's leaderships there.
+    async fn transfer_around_broken_link(&self, groups: &Groups) {
+        let mut better = self.links.lock().better_leaders(groups.shared().node(), Instant::now());
+        better.retain(|id| self.peer_disks.lock().has_space_to_lead(*id));
+        let has_successor = |group: &Arc<Group>| {
+            group.transferable_term().is_some() && group.status().configs.iter().flatten().any(|id| better.contains(id))
+        };
+        if !better.is_empty() && groups.all().iter().any(has_successor) {
+            tracing::warn!("another voter reaches more members than this node: giving leadership away");
+            groups.hand_over(|id| better.contains(&id)).await;
+        }
+    }
+
+    /// Fails unless the node `id` answers at `address`.
+    pub async fn check_address(&self, id: u64, address: &str) -> Result<(), Refusal> {
+        let advice = "check the address, and start the node there first";
+        let there =
+            self.forming.ask(address).await.map_err(|why| {
+                Refusal::new(Reason::NotReady, format!("no node answers at {address} ({why}): {advice}"))
+            })?;
+        if there.node_id.0 == id {
+            return Ok(());
+        }
+        let why = format!("another node, {} ({}), answers at {address}: {advice}", there.name, there.node_id);
+        Err(Refusal::new(Reason::Invalid, why))
     }
 
     /// The status of this node, without its groups and the members of the cluster.

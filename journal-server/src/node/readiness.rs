@@ -1,4 +1,7 @@
-//! Readiness: decides whether clients may be sent to this node, and reports each reason why not as a trouble.
+//! Readiness: decides whether the next machine may be restarted, and reports each reason why not as a trouble.
+//!
+//! A node is ready if it can serve clients ([`troubles`]), and has the vote that it should have ([`missing_vote`]).
+//! Only this node's own vote counts, because the absence of one node must not make the others unready.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,7 +12,7 @@ use tokio::time::Instant;
 use crate::journal::{Group, Leadership};
 use crate::node::catalogue::Groups;
 use crate::process::health::{Check, Health};
-use crate::raft::Role;
+use crate::raft::{ReplicaStatus, Role};
 use crate::refusal::{self, Reason};
 use crate::state::{Catalogue, JournalRecord};
 
@@ -24,21 +27,28 @@ const REASONS_MAX: usize = 3;
 /// trouble must appear in the metrics and raise its alert.
 pub struct Readiness {
     checks: BTreeMap<Trouble, Check>,
+    vote: Check,
     unready_since: Option<Instant>,
 }
 
 impl Readiness {
     /// `starting` is the health check that has kept the node unready during its start.
-    pub fn new(starting: Check) -> Readiness {
-        Readiness { checks: BTreeMap::from([(Trouble::STARTING, starting)]), unready_since: None }
+    pub fn new(health: &Health, starting: Check) -> Readiness {
+        let checks = BTreeMap::from([(Trouble::STARTING, starting)]);
+        Readiness { checks, vote: health.check("vote"), unready_since: None }
     }
 
-    pub fn update(&mut self, health: &Health, troubles: BTreeMap<Trouble, String>) {
+    /// A missing vote is reported only while there are no `troubles`, because they explain it.
+    pub fn update(&mut self, health: &Health, troubles: BTreeMap<Trouble, String>, missing_vote: Option<String>) {
         self.unready_since = (!troubles.is_empty()).then(|| self.unready_since.unwrap_or_else(Instant::now));
         // Set the new troubles before clearing the old ones, because otherwise the node would briefly appear ready.
         for (trouble, why) in &troubles {
             let check = self.checks.entry(*trouble).or_insert_with(|| health.check(format!("journals: {trouble}")));
             check.not_ready(*trouble, why);
+        }
+        match missing_vote.filter(|_| troubles.is_empty()) {
+            Some(why) => self.vote.cannot_vote(Trouble::FOLLOWER_BEHIND, why),
+            None => self.vote.ok(),
         }
         self.checks.retain(|trouble, _| troubles.contains_key(trouble));
     }
@@ -48,7 +58,7 @@ impl Readiness {
     }
 }
 
-/// Why clients should not be sent to this node. Empty if it is ready.
+/// Why clients should not be sent to this node. Empty if it serves.
 pub fn troubles(is_removed: bool, groups: &Groups) -> BTreeMap<Trouble, String> {
     let only = |trouble, why: &str| BTreeMap::from([(trouble, why.to_owned())]);
     if is_removed {
@@ -66,6 +76,35 @@ pub fn troubles(is_removed: bool, groups: &Groups) -> BTreeMap<Trouble, String> 
     let name = |id: u64| groups.name_of(id).unwrap_or_else(|| format!("journal {id}"));
     let counted = closed.chain(running).filter(|(id, _)| groups.with_catalogue(|catalogue| counts(catalogue, *id)));
     by_trouble(counted.map(|(id, (trouble, why))| (trouble, format!("{}: {why}", name(id)))))
+}
+
+/// Why this node lacks a vote that it should have. `None` for a spare, and for a node that votes in every journal.
+pub fn missing_vote(groups: &Groups) -> Option<String> {
+    let statuses = groups.all().into_iter().map(|group| (group.id(), group.status())).collect();
+    groups.with_catalogue(|catalogue| missing_vote_in(groups.shared().node(), catalogue, &statuses))
+}
+
+/// The Raft groups decide whether a node votes, because the catalogue lists a voter as soon as its vote is asked for.
+fn missing_vote_in(own: u64, catalogue: &Catalogue, statuses: &BTreeMap<u64, ReplicaStatus>) -> Option<String> {
+    let ids = catalogue.journals.keys().copied().chain([JournalId::SYSTEM.0]).filter(|id| counts(catalogue, *id));
+    let groups: Vec<Option<&ReplicaStatus>> = ids.map(|id| statuses.get(&id)).collect();
+    // In a joint configuration, a majority of the old voters is still needed, so only a vote in both sets counts.
+    let votes = |status: &ReplicaStatus| status.configs.iter().all(|voters| voters.contains(&own));
+    if groups.iter().all(|status| status.is_some_and(|status| status.initialized && votes(status))) {
+        return None;
+    }
+    // A new node that has not applied its own admission cannot know yet whether it is a spare.
+    let Some(record) = catalogue.members.get(&own).filter(|record| !record.voter) else {
+        return Some("this node does not vote in every journal yet: wait until it has caught up".to_owned());
+    };
+    let is_predecessor = |id: &u64, name: &str| *id != own && name == record.member.name;
+    let in_group = |status: &&ReplicaStatus| {
+        status.configs.iter().flatten().any(|id| status.nodes.get(id).is_some_and(|it| is_predecessor(id, &it.name)))
+    };
+    let in_catalogue = catalogue.members.iter().any(|(id, it)| it.voter && is_predecessor(id, &it.member.name));
+    (in_catalogue || groups.iter().flatten().any(in_group)).then(|| {
+        "this node does not have its predecessor's vote yet: wait, and if this lasts, see members.md".to_owned()
+    })
 }
 
 /// Whether the troubles of this group make the node unready. Those of an unfinished checkpoint do not, because every
@@ -122,15 +161,45 @@ fn trouble_of(group: &Group) -> Option<(Trouble, String)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::state::{Member, MemberRecord};
+
+    #[test]
+    fn only_a_spare_is_ready_without_a_vote_in_every_group() {
+        // Node 11 is the successor of node 1, and node 4 is a spare.
+        let member = |id: u64| Member { name: format!("n{}", id % 10), address: String::new() };
+        let all = [1, 2, 3, 4, 11];
+        let is_ready = |own, listed: &[u64], system: &[&[u64]], journal: &[&[u64]]| {
+            let members = all.map(|id| (id, MemberRecord::new(member(id), listed.contains(&id)))).into();
+            let catalogue = Catalogue { members, journals: [(7, Default::default())].into(), ..Default::default() };
+            let status = |configs: &[&[u64]]| ReplicaStatus {
+                configs: configs.iter().map(|voters| voters.iter().copied().collect()).collect(),
+                nodes: all.map(|id| (id, member(id))).into(),
+                initialized: !configs.is_empty(),
+                ..ReplicaStatus::default()
+            };
+            missing_vote_in(own, &catalogue, &[(0, status(system)), (7, status(journal))].into()).is_none()
+        };
+        let (old, new, with_spare): (&[u64], &[u64], &[u64]) = (&[1, 2, 3], &[11, 2, 3], &[4, 2, 3]);
+        assert!(is_ready(2, old, &[old], &[old]) && is_ready(4, old, &[old], &[old]));
+        assert!(is_ready(2, new, &[old], &[old, new]), "the vote of another node does not count");
+        assert!(!is_ready(11, old, &[old], &[old]));
+        assert!(!is_ready(11, new, &[old], &[new]));
+        assert!(!is_ready(11, new, &[old, new], &[new]));
+        assert!(!is_ready(11, new, &[new], &[]));
+        assert!(is_ready(11, new, &[new], &[new]));
+        assert!(!is_ready(11, with_spare, &[old], &[with_spare]), "its predecessor still votes in one group");
+        assert!(is_ready(11, with_spare, &[with_spare], &[with_spare]));
+        assert!(!is_ready(12, old, &[old], &[old]), "the catalogue does not list it yet");
+    }
 
     #[test]
     fn each_trouble_of_the_journals_is_reported_until_it_ends() {
         let health = Health::default();
-        let mut readiness = Readiness::new(health.check("groups"));
+        let mut readiness = Readiness::new(&health, health.check("groups"));
         let (upgrade, leader) = (Trouble::UPGRADE_NEEDED, Trouble::NO_LEADER);
         let mut report = |reasons: &[(Trouble, &str)]| {
             let reasons = reasons.iter().map(|(trouble, why)| (*trouble, (*why).to_owned()));
-            readiness.update(&health, by_trouble(reasons));
+            readiness.update(&health, by_trouble(reasons), None);
             (health.ready(), health.troubles())
         };
         let both = [(leader, "a"), (upgrade, "b"), (leader, "c"), (leader, "d"), (leader, "e"), (leader, "f")];

@@ -5,18 +5,19 @@
 //!   on the caller, because a mistaken or slow caller must not end a cluster that works, or that has recovered.
 //! - **Its cluster is superseded.** Probes carry the superseded clusters in both directions, because either side may be
 //!   unable to reach the other. The node then retires even if it has a leader, because the rebuilt journal has the
-//!   higher generation, and adapters have left the old one.
+//!   higher generation, and adapters have left the old one. But a node whose cluster has a still higher generation,
+//!   from a later restore, stays, because the adapters have followed that one.
 //!
 //! The catalogue's leader adds the nodes of a superseded cluster as spares, once they answer with an empty directory.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use futures::future::join_all;
 use journal_client::{Admin, Survey};
 use parking_lot::Mutex;
-use proto::peer::{ProbeReply, ProbeRequest, peer_client::PeerClient};
+use proto::peer::{Generation, ProbeReply, ProbeRequest, Supersession, peer_client::PeerClient};
 use proto::{NodeId, Trouble, journal as wire};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -30,7 +31,7 @@ use crate::node::catalogue::Groups;
 use crate::process::fatal::{ExitReason, FatalError};
 use crate::raft::{Dial, Role};
 use crate::refusal::{Reason, Refusal};
-use crate::state::{Catalogue, Command, MemberChange};
+use crate::state::{Catalogue, Command, MemberChange, Stage};
 
 /// A node retires on request only after this many election timeouts without a leader, so never during an election.
 const ELECTIONS: u32 = 3;
@@ -51,6 +52,8 @@ pub struct Retirement {
     groups: watch::Receiver<Option<Arc<Groups>>>,
     /// When this node last saw each node lead: see `SeenLeader` in `journal.proto`.
     leaders: Mutex<BTreeMap<u64, Instant>>,
+    /// Logs that this node has refused to retire for an older generation.
+    stays: Once,
 }
 
 impl Retirement {
@@ -61,7 +64,8 @@ impl Retirement {
         fatal_error: FatalError,
         groups: watch::Receiver<Option<Arc<Groups>>>,
     ) -> Arc<Retirement> {
-        Arc::new(Retirement { config, identity, admin, fatal_error, groups, leaders: Mutex::default() })
+        let (leaders, stays) = (Mutex::default(), Once::new());
+        Arc::new(Retirement { config, identity, admin, fatal_error, groups, leaders, stays })
     }
 
     fn groups(&self) -> Option<Arc<Groups>> {
@@ -126,14 +130,36 @@ impl Retirement {
         Ok(())
     }
 
-    /// The clusters that this node's cluster has superseded.
-    pub fn superseded(&self) -> Vec<String> {
-        self.groups().map(|groups| groups.with_catalogue(|it| it.superseded.clusters.clone())).unwrap_or_default()
+    /// The clusters that this node's cluster has superseded. `None` if there are none.
+    pub fn supersession(&self) -> Option<Supersession> {
+        self.groups()?.with_catalogue(|catalogue| {
+            let clusters = catalogue.superseded.clusters.clone();
+            let published = catalogue.journals.values().filter(|it| it.stage == Stage::Published && it.generation > 0);
+            let generations = published.map(|it| Generation { name: it.name.clone(), generation: it.generation });
+            (!clusters.is_empty()).then(|| Supersession { clusters, generations: generations.collect() })
+        })
     }
 
-    /// Retires if another node reports that it has superseded the cluster of this node.
-    pub async fn on_superseded(&self, clusters: &[String]) {
-        if clusters.iter().any(|cluster| self.belongs_to(cluster)) && !Survey::is_etcd_member(&self.config.name) {
+    /// Retires if another node reports that it has superseded the cluster of this node. A node that has not opened its
+    /// catalogue cannot compare generations, and leaves the decision to a later probe.
+    pub async fn on_supersession(&self, supersession: Option<&Supersession>) {
+        let (Some(Supersession { clusters, generations }), Some(groups)) = (supersession, self.groups()) else {
+            return;
+        };
+        if !clusters.iter().any(|cluster| self.belongs_to(cluster)) || Survey::is_etcd_member(&self.config.name) {
+            return;
+        }
+        let is_older = |theirs: &Generation| {
+            groups.with_catalogue(|it| {
+                it.by_name(&theirs.name).is_some_and(|(_, own)| own.generation > theirs.generation)
+            })
+        };
+        if generations.iter().any(is_older) {
+            self.stays.call_once(|| {
+                let trouble = Trouble::SEVERAL_CLUSTERS;
+                tracing::warn!(%trouble, "not retiring, because this cluster was restored after it was superseded");
+            });
+        } else {
             self.retire("a rebuild has superseded it").await;
         }
     }
@@ -182,7 +208,7 @@ impl Retirement {
         let replies = join_all(addresses.iter().map(|address| self.probe_one(dial, address))).await;
         for (address, reply) in addresses.iter().zip(replies) {
             let Some(reply) = reply else { continue };
-            self.on_superseded(&reply.superseded).await;
+            self.on_supersession(reply.supersession.as_ref()).await;
             // A node of this cluster is still awaited if an earlier leader admitted it, but did not record that.
             let is_free = reply.cluster_id.is_empty() || self.belongs_to(&reply.cluster_id);
             if is_free && awaited.get(address) == Some(&reply.name) {
@@ -197,7 +223,7 @@ impl Retirement {
     }
 
     async fn probe_one(&self, dial: &dyn Dial, address: &str) -> Option<ProbeReply> {
-        let request = ProbeRequest { superseded: self.superseded(), ..ProbeRequest::default() };
+        let request = ProbeRequest { supersession: self.supersession(), ..ProbeRequest::default() };
         let mut peer = PeerClient::new(dial.channel(address));
         Some(timeout(PROBE_INTERVAL, peer.probe(request)).await.ok()?.ok()?.into_inner())
     }

@@ -1,7 +1,8 @@
 //! Health checks: the state of each part of the node, gathered for `/livez`, `/readyz` and the operator's tool.
 //!
-//! Live means that the process does not need a restart. Ready means that clients may be sent here. A degraded part
-//! reports its trouble, but affects neither liveness nor readiness.
+//! Live means that the process does not need a restart. Ready means that the next machine may be restarted: this node
+//! serves clients, and counts for a majority unless it is a spare. A degraded part reports its trouble, but affects
+//! neither liveness nor readiness.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,6 +21,7 @@ pub struct Health(Arc<Mutex<BTreeMap<String, State>>>);
 enum State {
     Ok,
     Degraded(Trouble, String),
+    CannotVote(Trouble, String),
     NotReady(Trouble, String),
     NotLive(Trouble, String),
 }
@@ -47,9 +49,10 @@ impl State {
     fn trouble(&self) -> Option<(Trouble, &str)> {
         match self {
             State::Ok => None,
-            State::Degraded(trouble, reason) | State::NotReady(trouble, reason) | State::NotLive(trouble, reason) => {
-                Some((*trouble, reason))
-            }
+            State::Degraded(trouble, reason)
+            | State::CannotVote(trouble, reason)
+            | State::NotReady(trouble, reason)
+            | State::NotLive(trouble, reason) => Some((*trouble, reason)),
         }
     }
 }
@@ -85,6 +88,11 @@ impl Health {
 
     pub fn ready(&self) -> bool {
         self.report().iter().all(|line| line.ready)
+    }
+
+    /// Whether the node is ready, apart from its vote.
+    pub fn serves(&self) -> bool {
+        !self.0.lock().values().any(|state| matches!(state, State::NotReady(..) | State::NotLive(..)))
     }
 
     /// The current troubles, each as `trouble: reason`.
@@ -124,6 +132,11 @@ impl Check {
         self.set(State::Degraded(trouble, reason.into()));
     }
 
+    /// Reports that the node serves clients, but that a majority cannot rely on it. The node is not ready.
+    pub fn cannot_vote(&self, trouble: Trouble, reason: impl Into<String>) {
+        self.set(State::CannotVote(trouble, reason.into()));
+    }
+
     /// Reports that clients should use another node.
     pub fn not_ready(&self, trouble: Trouble, reason: impl Into<String>) {
         self.set(State::NotReady(trouble, reason.into()));
@@ -159,8 +172,11 @@ mod tests {
         assert!(health.live() && health.ready());
         assert_eq!(health.troubles(), ["disk-slow: a sync takes 2 s"]);
 
+        group.cannot_vote(Trouble::FOLLOWER_BEHIND, "kubernetes");
+        assert!(health.serves() && !health.ready());
+
         group.not_ready(Trouble::NO_LEADER, "kubernetes");
-        assert!(health.live() && !health.ready());
+        assert!(health.live() && !health.serves() && !health.ready());
 
         disk.not_live(Trouble::DISK_SLOW, "stuck");
         assert!(!health.live());

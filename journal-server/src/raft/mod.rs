@@ -399,10 +399,15 @@ impl Replica {
         self.raft.add_learner(node, member, false).await.map(drop).map_err(command_error)
     }
 
+    /// Replicates to this address of the node from now on, whatever the membership says.
+    pub fn dial(&self, node: u64, address: &str) {
+        self.connections.set(self.peers.get(node, address));
+    }
+
     pub async fn set_member(&self, node: u64, member: Member) -> Result<(), CommandError> {
         // Connect to the new address before proposing the change, because committing the change may need the
         // acknowledgement of the node that has moved.
-        self.connections.set(self.peers.get(node, &member.address));
+        self.dial(node, &member.address);
         let change = ChangeMembers::SetNodes([(node, member)].into());
         self.raft.change_membership(change, true).await.map(drop).map_err(command_error)
     }

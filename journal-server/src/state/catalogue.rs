@@ -289,7 +289,8 @@ impl Catalogue {
             if !may_displace(&pending.what, change) {
                 return Err(Refused::ChangeUnderWay(pending.id));
             }
-            if matches!(change, MemberChange::SetAddress { .. }) {
+            let moves = |change: &MemberChange| matches!(change, MemberChange::SetAddress { .. });
+            if moves(change) && !moves(&pending.what) {
                 // The pending change continues, with the node at its new address.
                 what = pending.what.clone();
             }
@@ -386,8 +387,8 @@ impl Catalogue {
 /// Whether `change` may take the place of `pending`, the change that is under way. An operator may remove or replace a
 /// node that `pending` waits for, or change that node's address, because `pending` would never end if the node is dead.
 /// A promotion or an exchange waits for its new voter. A removal waits for a majority of the remaining
-/// voters, so it may be waiting for any node. Displacing a change is safe because the membership reconciler brings a
-/// group to the catalogue's members from any state.
+/// voters, so it may be waiting for any node. So may a change of an address, which must stay correctable. Displacing a
+/// change is safe because the membership reconciler brings a group to the catalogue's members from any state.
 fn may_displace(pending: &MemberChange, change: &MemberChange) -> bool {
     use MemberChange::{AddLearner, Exchange, Promote, Remove, Replace, SetAddress};
     let (Remove { node: about } | SetAddress { node: about, .. } | Replace { old: about, .. }) = change else {
@@ -395,8 +396,8 @@ fn may_displace(pending: &MemberChange, change: &MemberChange) -> bool {
     };
     match pending {
         Promote { node } | Replace { new: node, .. } | Exchange { new: node, .. } => node == about,
-        Remove { .. } => true,
-        AddLearner { .. } | SetAddress { .. } => false,
+        Remove { .. } | SetAddress { .. } => true,
+        AddLearner { .. } => false,
     }
 }
 

@@ -74,7 +74,7 @@ pub enum Command {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Record the new address of a member
+    /// Record the new address of a member, which must answer there already
     #[command(after_help = "Example:\n  journal members set-address n2 10.0.0.7:7400")]
     SetAddress {
         node: String,

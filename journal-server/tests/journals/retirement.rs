@@ -12,6 +12,8 @@ use journal_client::{
 };
 use proto::journal::retirement_client::RetirementClient;
 use proto::journal::{DescribeRetiredRequest, RetireRequest};
+use proto::peer::peer_client::PeerClient;
+use proto::peer::{Generation, ProbeRequest, Supersession};
 use proto::{JournalId, NodeId, Position};
 use tokio::time::{Instant, sleep};
 
@@ -174,4 +176,23 @@ async fn retiring_and_retired_logs_obey_the_access_rules() {
     let request = DescribeRetiredRequest { directory: "any".into(), name: name().to_string() };
     let refused = node.describe_retired(request).await.unwrap_err();
     assert_eq!(Refusal::of_status(&refused).map(|it| it.reason), Some(Reason::Forbidden));
+}
+
+/// A cluster was superseded, returned, and was then restored. Now a node of the cluster that superseded it returns.
+#[tokio::test]
+async fn a_node_does_not_retire_for_an_older_generation() {
+    let node = crate::Node::start().await;
+    let admin = node.client.admin();
+    let filling = eventually(async || admin.begin_filling(replacement()).await).await;
+    let own = filling.publish().await.unwrap().description;
+    let probe = async |generation| {
+        let generations = vec![Generation { name: own.name.clone(), generation }];
+        let supersession = Some(Supersession { clusters: vec![own.cluster_id.clone()], generations });
+        let mut peer = PeerClient::new(channel(&node.address, connector(), &ChannelOptions::default()).unwrap());
+        // A node that retires ends, and may not answer.
+        let _ = peer.probe(ProbeRequest { supersession, ..ProbeRequest::default() }).await;
+        node.dir.path().join("retired").exists()
+    };
+    assert!(!probe(own.generation - 1).await);
+    assert!(probe(own.generation + 1).await);
 }

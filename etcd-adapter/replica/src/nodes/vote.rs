@@ -62,7 +62,7 @@ impl MissingVote {
             let why = format!("follows no leader: check that the other members can reach its peer URL ({troubles})");
             missing(Trouble::NO_LEADER, why)
         } else if has_trouble(status, Trouble::DISK_LOW) {
-            // The node is ready, but a majority that needs it refuses all writes.
+            // A majority that needs this node refuses all writes.
             missing(Trouble::DISK_LOW, format!("is short of disk space: free some, or enlarge the disk ({troubles})"))
         } else if !status.ready {
             missing(Trouble::FOLLOWER_BEHIND, format!("is not ready to vote: wait, or act on its reason ({troubles})"))

@@ -2,6 +2,9 @@
 //! does no I/O. The caller passes in the time.
 //!
 //! The window counts checks, not time. So a node that has just started, or was paused, accuses no member.
+//!
+//! Here a member counts as ready if it serves. A missing vote or a full disk makes no member fail, because a successor
+//! gets its vote only after it has passed a check, and because all disks fill up at the same rate.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -63,7 +66,7 @@ impl Checks {
 
     pub fn on_report(&mut self, node: u64, health: &NodeHealth, at: Instant) {
         let (zone, checkpoints_held) = (health.zone.clone(), health.checkpoints_held.clone());
-        self.reports.insert(node, Report { at, ready: health.ready, zone, checkpoints_held });
+        self.reports.insert(node, Report { at, ready: health.serves, zone, checkpoints_held });
     }
 
     /// Checks every member once. A silent member counts as unready.
@@ -95,14 +98,28 @@ impl Checks {
         self.members.get(&node).is_some_and(|history| 2 * history.count(false) > self.length())
     }
 
-    /// Whether the member was ready in nearly all checks of a window, including the last, and holds the newest
-    /// checkpoint of every journal.
-    pub fn is_fit(&self, node: u64, catalogue: &Catalogue) -> bool {
-        let (Some(history), Some(report)) = (self.members.get(&node), self.reports.get(&node)) else { return false };
+    /// Whether the member has sent no recent report.
+    pub fn is_silent(&self, node: u64) -> bool {
+        !self.reports.contains_key(&node)
+    }
+
+    /// Whether the member was ready in the last check.
+    pub fn is_ready(&self, node: u64) -> bool {
+        self.members.get(&node).is_some_and(|history| history.ready.back() == Some(&true))
+    }
+
+    /// Whether the member is ready, and holds the newest checkpoint of every journal.
+    pub fn has_caught_up(&self, node: u64, catalogue: &Catalogue) -> bool {
+        let Some(report) = self.reports.get(&node) else { return false };
         let newest = |journal: &u64| catalogue.checkpoints(*journal).filter(|(_, it)| it.registered.is_some()).last();
-        history.ready.back() == Some(&true)
-            && history.count(true) >= self.length() - self.length() / FIT_MISSES_ONE_IN
+        self.is_ready(node)
             && catalogue.journals.keys().filter_map(newest).all(|(id, _)| report.checkpoints_held.contains(&id))
+    }
+
+    /// Whether the member has caught up, and was ready in nearly all checks of a window.
+    pub fn is_fit(&self, node: u64, catalogue: &Catalogue) -> bool {
+        let is_steady = |history: &History| history.count(true) >= self.length() - self.length() / FIT_MISSES_ONE_IN;
+        self.members.get(&node).is_some_and(is_steady) && self.has_caught_up(node, catalogue)
     }
 
     /// The zone that the member has reported recently.

@@ -101,11 +101,11 @@ fn describe(catalogue: &Catalogue, change: &MemberChange) -> String {
     }
 }
 
-/// Asks which nodes run at the addresses of the failed members. Nodes of another cluster are left out.
+/// Asks which nodes run at the addresses of the silent and failed members. Nodes of another cluster are left out.
 async fn probe(node: &Node, groups: &Groups) -> Answers {
     let addresses: BTreeSet<String> = groups.with_catalogue(|catalogue| {
         let checks = node.checks.lock();
-        rules::failed(catalogue, &checks).map(|(_, record)| record.member.address.clone()).collect()
+        rules::suspects(catalogue, &checks).map(|(_, record)| record.member.address.clone()).collect()
     });
     let answers = join_all(addresses.iter().map(|address| node.forming.ask(address))).await;
     let ours = node.identity.cluster_id();

@@ -1,15 +1,21 @@
 //! Decides the next step of automatic exchange. It does no I/O.
 //!
-//! 1. **Exchange** a failed voter with a fit spare, unless a zone would gain a majority of the voters.
-//! 2. **Remove** a failed spare whose name another member has, if another node of that name answers at its address.
-//! 3. **Admit**, as a spare, a node that answers under a failed member's name at its address.
+//! A member is *gone* if it is silent or has failed, and another node answers under its name at its address.
+//!
+//! 1. **Exchange** a voter that is gone with its successor, as soon as that has caught up, or a failed voter with a fit
+//!    spare. No zone may gain a majority of the voters.
+//! 2. **Remove** a spare that is gone, if another member has its name.
+//! 3. **Admit**, as a spare, the node that answers in the place of a member that is gone.
 //!
 //! So a wiped voter is admitted, catches up while no change is pending, is exchanged, and its predecessor is removed.
 //!
 //! Silence leads only to an exchange. The old voter stays a member and keeps its data, so a mistaken exchange copies
-//! nothing, and a rolling reboot uses up no spare. A member is removed only on evidence that its data directory is
-//! gone. No step is taken unless a majority of the voters is fit, because a fault of the whole cluster makes every
-//! member look failed, and changing members would add to it.
+//! nothing, and a rolling reboot uses up no spare. Such an exchange needs a majority of the voters to be fit, because a
+//! fault of the whole cluster makes every member look failed, and changing members would add to it.
+//!
+//! The steps for a member that is gone wait for no window, and need only a majority that is ready now. They rest on an
+//! answer, which no fault of the whole cluster produces, and they take no vote from a node that the others can reach.
+//! A wait would only prolong the time in which one more lost disk costs the majority.
 
 use std::collections::BTreeMap;
 
@@ -21,25 +27,38 @@ use crate::state::{Catalogue, Member, MemberChange, MemberRecord};
 /// The ids of the nodes that answered a probe, by their name and the address that was probed.
 pub type Answers = BTreeMap<Member, u64>;
 
+/// The members that are gone, each with the id of the node that answers in its place.
+type Gone<'a> = BTreeMap<u64, (&'a MemberRecord, u64)>;
+
 pub fn next_change(catalogue: &Catalogue, checks: &Checks, answers: &Answers, now: Instant) -> Option<MemberChange> {
     // The usual case costs nothing more.
-    failed(catalogue, checks).next()?;
-    // A pending change blocks all steps, unless it is an exchange that waits for a node that has failed since.
+    suspects(catalogue, checks).next()?;
+    let gone: Gone<'_> = suspects(catalogue, checks)
+        .filter_map(|(node, it)| Some((node, (it, *answers.get(&it.member).filter(|there| **there != node)?))))
+        .collect();
+    // A pending change blocks all steps, unless it is an exchange that waits for a node that has failed or is gone.
     let awaited = match catalogue.change.as_ref().map(|change| &change.what) {
         None => None,
-        Some(MemberChange::Exchange { new, .. }) if checks.has_failed(*new) => Some(*new),
+        Some(MemberChange::Exchange { new, .. }) if checks.has_failed(*new) || gone.contains_key(new) => Some(*new),
         Some(_) => return None,
     };
-    let members = |voter: bool| catalogue.members.iter().filter(move |(_, record)| record.voter == voter);
-    let fit = |voter| members(voter).filter(|(node, _)| checks.is_fit(**node, catalogue)).count();
-    // A fit spare counts in the place of the awaited node, because the groups that wait still have their old voter.
-    let stand_in = usize::from(awaited.is_some() && fit(false) > 0);
-    if 2 * (fit(true) + stand_in) <= members(true).count() {
+    let has_majority = |counts: &dyn Fn(u64) -> bool| {
+        let members = |voter: bool| catalogue.members.iter().filter(move |(_, record)| record.voter == voter);
+        let counted = |voter| members(voter).filter(|(node, _)| counts(**node)).count();
+        // A spare counts in the place of the awaited node, because the groups that wait still have their old voter.
+        let stand_in = usize::from(awaited.is_some() && counted(false) > 0);
+        2 * (counted(true) + stand_in) > members(true).count()
+    };
+    if !has_majority(&|node| checks.is_ready(node)) {
         return None;
     }
-    exchange(catalogue, checks, awaited)
-        .or_else(|| remove(catalogue, checks, answers))
-        .or_else(|| admit(catalogue, checks, answers, now))
+    let is_steady = has_majority(&|node| checks.is_fit(node, catalogue));
+    let is_due = |old: u64, new: u64| match gone.get(&old) {
+        _ if awaited.is_some_and(|awaited| awaited != old) => false,
+        Some((_, successor)) if *successor == new => checks.has_caught_up(new, catalogue),
+        _ => is_steady && checks.has_failed(old) && checks.is_fit(new, catalogue),
+    };
+    exchange(catalogue, is_due).or_else(|| remove(catalogue, &gone)).or_else(|| admit(catalogue, checks, &gone, now))
 }
 
 /// The members that may be replaced, or take another's place. The node of a member of the program `etcd` is left out,
@@ -48,24 +67,25 @@ fn managed(catalogue: &Catalogue) -> impl Iterator<Item = (u64, &MemberRecord)> 
     catalogue.members.iter().filter(|(_, record)| !record.member.name.contains(':')).map(|(node, it)| (*node, it))
 }
 
-pub fn failed<'a>(catalogue: &'a Catalogue, checks: &'a Checks) -> impl Iterator<Item = (u64, &'a MemberRecord)> {
-    managed(catalogue).filter(move |(node, _)| checks.has_failed(*node))
+/// The members whose addresses are probed.
+pub fn suspects<'a>(catalogue: &'a Catalogue, checks: &'a Checks) -> impl Iterator<Item = (u64, &'a MemberRecord)> {
+    managed(catalogue).filter(move |(node, _)| checks.is_silent(*node) || checks.has_failed(*node))
 }
 
 fn namesakes<'a>(catalogue: &'a Catalogue, of: &'a MemberRecord) -> impl Iterator<Item = (&'a u64, &'a MemberRecord)> {
     catalogue.members.iter().filter(move |(_, record)| record.member.name == of.member.name)
 }
 
-/// Prefers a spare in the voter's zone. A spare whose predecessor still votes can get only that vote, so that no
-/// machine has two.
-fn exchange(catalogue: &Catalogue, checks: &Checks, awaited: Option<u64>) -> Option<MemberChange> {
-    let voters = failed(catalogue, checks).filter(|(node, it)| it.voter && awaited.is_none_or(|it| it == *node));
-    let spares = || managed(catalogue).filter(|(node, it)| !it.voter && checks.is_fit(*node, catalogue));
-    let pairs = voters.flat_map(|voter| spares().map(move |spare| (voter, spare)));
+/// Prefers the voter's successor, and then a spare in the voter's zone. A spare whose predecessor still votes can get
+/// only that vote, so that no machine has two.
+fn exchange(catalogue: &Catalogue, is_due: impl Fn(u64, u64) -> bool) -> Option<MemberChange> {
+    let members = |voter: bool| managed(catalogue).filter(move |(_, record)| record.voter == voter);
+    let pairs = members(true).flat_map(|voter| members(false).map(move |spare| (voter, spare)));
     let ((old, _), (new, _)) = pairs
+        .filter(|((old, _), (new, _))| is_due(*old, *new))
         .filter(|((_, voter), (_, spare))| !gains_majority(catalogue, &spare.zone, &voter.zone))
         .filter(|((old, _), (_, spare))| namesakes(catalogue, spare).all(|(node, it)| !it.voter || node == old))
-        .min_by_key(|((_, voter), (_, spare))| voter.zone != spare.zone)?;
+        .min_by_key(|((_, voter), (_, spare))| (voter.member.name != spare.member.name, voter.zone != spare.zone))?;
     Some(MemberChange::Exchange { old, new })
 }
 
@@ -77,23 +97,17 @@ fn gains_majority(catalogue: &Catalogue, zone: &str, from: &str) -> bool {
     !zone.is_empty() && zone != from && voters().filter(|record| record.zone == zone).count() + 1 == majority
 }
 
-/// A spare that needs long to catch up has failed, too. It stays, because it answers at its address itself.
-fn remove(catalogue: &Catalogue, checks: &Checks, answers: &Answers) -> Option<MemberChange> {
-    let (node, _) = failed(catalogue, checks).find(|(node, record)| {
-        !record.voter
-            && namesakes(catalogue, record).any(|(other, _)| other != node)
-            && answers.get(&record.member).is_some_and(|there| there != node)
-    })?;
-    Some(MemberChange::Remove { node })
+fn remove(catalogue: &Catalogue, gone: &Gone<'_>) -> Option<MemberChange> {
+    let (node, _) = gone.iter().find(|(_, (record, _))| !record.voter && namesakes(catalogue, record).count() > 1)?;
+    Some(MemberChange::Remove { node: *node })
 }
 
-/// Waits until all members of the name have failed. `remove` comes first, so a name has at most two members.
-fn admit(catalogue: &Catalogue, checks: &Checks, answers: &Answers, now: Instant) -> Option<MemberChange> {
-    failed(catalogue, checks).find_map(|(_, record)| {
-        let node = *answers.get(&record.member)?;
-        let is_due = !catalogue.members.contains_key(&node)
-            && namesakes(catalogue, record).all(|(other, _)| checks.has_failed(*other))
+/// Waits until all members of the name are gone. `remove` comes first, so a name has at most two members.
+fn admit(catalogue: &Catalogue, checks: &Checks, gone: &Gone<'_>, now: Instant) -> Option<MemberChange> {
+    gone.values().find_map(|(record, node)| {
+        let is_due = !catalogue.members.contains_key(node)
+            && namesakes(catalogue, record).all(|(other, _)| gone.contains_key(other))
             && checks.may_admit(&record.member.name, now);
-        is_due.then(|| MemberChange::AddLearner { node, member: record.member.clone() })
+        is_due.then(|| MemberChange::AddLearner { node: *node, member: record.member.clone() })
     })
 }

@@ -98,7 +98,7 @@ impl World {
             answers.insert(member.clone(), *node);
             if self.group.nodes.contains_key(node) {
                 let (zone, checkpoints_held) = (zone.clone(), checkpoints_held.clone());
-                let health = NodeHealth { ready: *ready, zone, checkpoints_held, ..NodeHealth::default() };
+                let health = NodeHealth { serves: *ready, zone, checkpoints_held, ..NodeHealth::default() };
                 self.checks.on_report(*node, &health, self.now);
             }
         }
@@ -205,14 +205,14 @@ fn a_rolling_reboot_admits_and_removes_no_node() {
 }
 
 #[test]
-fn no_step_is_taken_without_a_fit_majority() {
+fn steps_need_a_ready_majority_and_silence_a_fit_one() {
     let mut world = World::new("-----", 3, DEFAULT);
     (world.machines[0].ready, world.machines[1].ready) = (false, false);
     world.wipe(4);
     world.run(600);
     assert_eq!(world.words(), [""; 0]);
     world.machines[1].ready = true;
-    assert_eq!(world.next(), ("exchange".into(), 55));
+    assert_eq!([(); 3].map(|()| world.next()), [("admit".into(), 0), ("remove".into(), 0), ("exchange".into(), 54)]);
 }
 
 #[test]
@@ -275,13 +275,28 @@ fn a_wiped_voter_is_taken_in_however_long_it_catches_up() {
     let mut world = World::new("abc", 3, DEFAULT);
     world.wipe(1);
     world.machines[1].ready = false;
-    assert_eq!(world.next(), ("admit".into(), 32));
+    assert_eq!(world.next(), ("admit".into(), 2));
     world.run(600);
     world.machines[1].ready = true;
-    assert_eq!(world.next(), ("exchange".into(), 55));
+    assert_eq!(world.next(), ("exchange".into(), 0));
     world.run(600);
     assert_eq!(world.words(), ["admit", "exchange", "remove"]);
     world.assert_whole();
+}
+
+/// No voter is fit here: the leader has just started, and so have the successors.
+#[test]
+fn successors_vote_at_once_one_after_the_other() {
+    for zones in ["abc", "abca"] {
+        let mut world = World::new(zones, 3, DEFAULT);
+        world.checks = Checks::new(DEFAULT);
+        for machine in 0..3 {
+            world.wipe(machine);
+            world.run(5);
+            assert_eq!(world.voting(), [0, 1, 2]);
+        }
+        world.assert_whole();
+    }
 }
 
 #[test]

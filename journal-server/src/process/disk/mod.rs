@@ -341,7 +341,8 @@ impl Disk {
             0 => String::new(),
             bytes => format!(", {} MiB of them kept for the next checkpoint", bytes >> 20),
         };
-        check.degraded(
+        // A majority that needs this node refuses ordinary entries.
+        check.cannot_vote(
             trouble,
             format!("space is {space_level} ({} MiB free{for_checkpoint}): {refused}", free_bytes >> 20),
         );
