@@ -14,6 +14,7 @@
 mod destination;
 mod line;
 mod loss;
+mod pieces;
 pub mod remote;
 
 use std::collections::BTreeSet;
@@ -35,7 +36,7 @@ use etcd_state::command::{Command, EntryBody, Hello, LEVEL, Put};
 use etcd_state::mvcc::{
     At, ContentHash, HashKv, KvHash, Member, MetaKey, Outcome, Refusal, Restore, Revision, Row, State, apply, etcd_row,
 };
-use journal_client::{Description, Entry, Journal, JournalIdentity, ReadJournal, Registered};
+use journal_client::{Description, Journal, JournalIdentity, ReadJournal, Registered};
 use proto::{Lineage, Position};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::yield_now;
@@ -315,15 +316,10 @@ impl Content {
         {
             encoder.record(key, &state.record(key).context("a record is missing")?)?;
         }
-        let id = journal.begin_checkpoint(None, bytes_max(state)).await?;
-        let stream = journal.checkpoint(id).appender().await?;
-        let (mut end, mut bytes) = (Position::NONE, 0);
+        let ((id, mut stream), mut bytes) = (pieces::begin(journal, bytes_max(state)).await?, 0);
         let mut append = async |pieces: Vec<Bytes>| {
             bytes += pieces.iter().map(|piece| piece.len() as u64).sum::<u64>();
-            for ticket in stream.append(pieces.into_iter().map(Entry::new).collect()).await {
-                end = ticket.await?.next();
-            }
-            anyhow::Ok(())
+            stream.append(pieces).await
         };
         let (mut from, mut done) = (At::default(), Done::default());
         while let Some(rows) = self.rows(&mut from)? {
@@ -346,7 +342,7 @@ impl Content {
             ..Manifest::default()
         };
         append(encoder.finish(manifest)?).await?;
-        let hash = journal_client::ContentHash(content_hash);
+        let (end, hash) = (stream.finish().await?, journal_client::ContentHash(content_hash));
         let registered = Registered { position, end, bytes, hash, registered_ms: 0, tail_bytes: 0 };
         Ok(journal.finish_checkpoint(id, registered).await?)
     }
