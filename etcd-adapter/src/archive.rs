@@ -19,7 +19,7 @@ use journal_client::{Cluster, Journal, Settings, TcpConnector};
 use journal_service::values::duration;
 
 use crate::flags::{JournalFlags, Work};
-use crate::rebuild;
+use crate::recover;
 
 /// How long a command waits for a leader. It is longer than an adapter's wait, because one slow election must not fail
 /// a long restore, nor be reported as a lost majority.
@@ -85,7 +85,7 @@ pub struct Run {
     #[command(flatten)]
     journal: JournalFlags,
     #[command(flatten, next_help_heading = "To rebuild after a lost majority (without --fence, only to alert)")]
-    rebuild: rebuild::Flags,
+    rebuild: recover::Flags,
 }
 
 #[derive(Args)]

@@ -13,7 +13,7 @@ mod compare;
 mod flags;
 mod import;
 mod level;
-mod rebuild;
+mod recover;
 mod rehearse;
 mod rescue;
 mod restore;
@@ -57,7 +57,7 @@ enum Command {
     /// Create or replace a journal from a snapshot, an archive, a journal, running adapters or a data directory
     Restore(restore::Args),
     /// After a lost majority: find the furthest copy of the journal, and continue it on new nodes
-    Rebuild(rebuild::Args),
+    Rebuild(recover::Args),
     /// Copy a journal to object storage continuously, and look at what was copied
     #[command(subcommand)]
     Archive(archive::Command),
@@ -130,7 +130,7 @@ fn start(command: Command) -> anyhow::Result<()> {
         match command {
             Command::Import(args) => import::run(args).await,
             Command::Restore(args) => restore::run(args).await,
-            Command::Rebuild(args) => rebuild::run(args).await,
+            Command::Rebuild(args) => recover::run(args).await,
             Command::Archive(command) => archive::run(command).await,
             Command::Rehearse(args) => rehearse::run(args).await,
             Command::Compare(args) => compare::run(args).await,

@@ -16,7 +16,7 @@ mod load;
 mod memory;
 mod nearest;
 mod patroni;
-mod rebuild;
+mod recover;
 mod roll_out;
 mod same_output;
 mod soak;

@@ -3,14 +3,14 @@
 //!
 //! [`transfer`] moves a whole state between etcd's files and journals. The [`archive`] keeps a journal's history, and
 //! [`restore`] goes back to one moment of it, or to another copy. A [`rehearsal`] tries a new release on the entries of
-//! an archive or a journal. [`rebuild`] brings a journal back after a lost majority, from the furthest copy.
+//! an archive or a journal. [`recover`] brings a journal back after a lost majority, from the furthest copy.
 //!
-//! Imports go one way: `rebuild, rehearsal → restore → archive, transfer`.
+//! Imports go one way: `recover, rehearsal → restore → archive, transfer`.
 
 pub mod archive;
 pub mod blocked;
 pub mod metrics;
-pub mod rebuild;
+pub mod recover;
 pub mod rehearsal;
 pub mod restore;
 pub mod transfer;

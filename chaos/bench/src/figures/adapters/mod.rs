@@ -10,7 +10,7 @@ mod lists;
 mod loads;
 mod memory;
 mod pages;
-mod rebuild;
+mod recover;
 pub(super) mod scene;
 mod snapshot;
 mod tiers;
@@ -71,8 +71,8 @@ pub async fn measure(plan: &Plan, table: &mut Table) {
         let result = cold_start::measure(plan, table).await;
         table.record_part("cold starts", result);
     }
-    if plan.wants(&rebuild::NAMES) {
-        let result = rebuild::measure(plan, table).await;
+    if plan.wants(&recover::NAMES) {
+        let result = recover::measure(plan, table).await;
         table.record_part("a rebuild", result);
     }
     if plan.wants(&snapshot::NAMES) {

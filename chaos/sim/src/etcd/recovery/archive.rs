@@ -3,7 +3,7 @@
 use anyhow::{Context, ensure};
 use etcd_recovery::archive::moment::Moment;
 use etcd_recovery::archive::store::{Archive, Timeline};
-use etcd_recovery::rebuild::Work;
+use etcd_recovery::recover::Work;
 use etcd_recovery::rehearsal::verify;
 use etcd_recovery::restore::choose;
 use etcd_state::command::{self, Command, Put};

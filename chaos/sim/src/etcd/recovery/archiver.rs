@@ -13,7 +13,7 @@ use etcd_recovery::archive::copy::Copier;
 use etcd_recovery::archive::store::Archive;
 use etcd_recovery::blocked::Cause;
 use etcd_recovery::metrics::Metrics;
-use etcd_recovery::rebuild::{self, Event, Place, Rebuilder, Site, Survey, Work};
+use etcd_recovery::recover::{self, Event, Place, Rebuilder, Site, Survey, Work};
 use etcd_replica::env::DataDirectory;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
@@ -191,9 +191,9 @@ impl Site for Surroundings {
                     Place::Archive => "source-archive",
                 };
                 let verdict = match report.verdict {
-                    rebuild::Verdict::NothingLost => "verdict-nothing-lost",
-                    rebuild::Verdict::MayBeLost => "verdict-may-be-lost",
-                    rebuild::Verdict::Lost { .. } => "verdict-lost",
+                    recover::Verdict::NothingLost => "verdict-nothing-lost",
+                    recover::Verdict::MayBeLost => "verdict-may-be-lost",
+                    recover::Verdict::Lost { .. } => "verdict-lost",
                 };
                 trace.counted(source, format_args!("{:?} ends at {}", report.source, report.end));
                 trace.counted(verdict, format_args!("{:?}; unheard: {:?}", report.notes, report.unheard));

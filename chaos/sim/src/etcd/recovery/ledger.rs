@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
-use etcd_recovery::rebuild::{self, Place, Report};
+use etcd_recovery::recover::{self, Place, Report};
 use etcd_recovery::transfer::Source;
 use journal_client::{Description, JournalIdentity};
 use local_cluster::check::Verdict;
@@ -369,9 +369,9 @@ impl Inner {
         let is_beyond = report.old != call.journal || positions.end > report.verified;
         let is_unheard = report.unheard.contains(&call.adapter);
         let is_reported = match report.verdict {
-            rebuild::Verdict::NothingLost => false,
-            rebuild::Verdict::MayBeLost => is_unheard || report.unheard.is_empty(),
-            rebuild::Verdict::Lost { to } => is_unheard || positions.start < to,
+            recover::Verdict::NothingLost => false,
+            recover::Verdict::MayBeLost => is_unheard || report.unheard.is_empty(),
+            recover::Verdict::Lost { to } => is_unheard || positions.start < to,
         };
         ensure!(is_beyond && is_reported, "a lost write is not in the report: {report:?}");
         // The generation of a rebuilt journal is the time of the rebuild.

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use etcd_file::{Reader, Tail};
 use etcd_recovery::archive::moment::Moment;
 use etcd_recovery::archive::store::Timeline;
-use etcd_recovery::rebuild::Work;
+use etcd_recovery::recover::Work;
 use etcd_recovery::restore::{self, Past, Print, read_furthest, read_store};
 use etcd_recovery::transfer::remote::Dialer;
 use etcd_recovery::transfer::{Content, Destination};

@@ -8,7 +8,7 @@ use anyhow::Context;
 use async_trait::async_trait;
 use etcd_recovery::archive::store::Archive;
 use etcd_recovery::metrics::now_ms;
-use etcd_recovery::rebuild::{self, Event, Outcome, Rebuilder, Site};
+use etcd_recovery::recover::{self, Event, Outcome, Rebuilder, Site};
 use etcd_recovery::restore::env;
 use etcd_recovery::transfer::until_stopped;
 use etcd_replica::config::{Journal, LoadError};
@@ -144,10 +144,10 @@ impl Site for Machine {
         if status.success() { Ok(()) } else { Err(format!("`{fence}` ended with {status}")) }
     }
 
-    fn work(&self) -> anyhow::Result<rebuild::Work> {
+    fn work(&self) -> anyhow::Result<recover::Work> {
         let dir = self.work.begin()?;
         let file = Box::new(tempfile::tempfile_in(dir.path())?);
-        Ok(rebuild::Work { env: env(dir.path()), file, guard: Box::new(dir) })
+        Ok(recover::Work { env: env(dir.path()), file, guard: Box::new(dir) })
     }
 
     fn now_ms(&self) -> u64 {
