@@ -275,22 +275,22 @@ tests:
            exp_annotations: {summary: "backup:2384: the journal does not continue the archived cluster"}}]}
       - {eval_time: 11m, alertname: ArchiveRefusesJournal, exp_alerts: []}
 
-  - name: a rebuild is blocked for a moment at 2m and from 5m on, and at 10m loses writes that an adapter then brings
+  - name: a recovery is blocked for a moment at 2m and from 5m on, and at 10m loses writes that an adapter then brings
     interval: 1m
     input_series:
-      - {series: 'archive_rebuild_blocked{job="etcd-archive",instance="backup:2384"}', values: 0 0 1 0 0 1x4 0x70}
-      - {series: 'archive_rebuild_loss_timestamp_seconds{job="etcd-archive",instance="backup:2384"}', values: 0x9 600x70}
+      - {series: 'archive_recovery_blocked{job="etcd-archive",instance="backup:2384"}', values: 0 0 1 0 0 1x4 0x70}
+      - {series: 'archive_recovery_loss_timestamp_seconds{job="etcd-archive",instance="backup:2384"}', values: 0x9 600x70}
       - {series: 'adapter_kept_stores{job="etcd-adapter",instance="cp1:2381"}', values: 0x19 1x60}
     alert_rule_test:
-      - {eval_time: 3m, alertname: ArchiverRebuildBlocked, exp_alerts: []}
-      - {eval_time: 7m, alertname: ArchiverRebuildBlocked, exp_alerts: [
+      - {eval_time: 3m, alertname: ArchiverRecoveryBlocked, exp_alerts: []}
+      - {eval_time: 7m, alertname: ArchiverRecoveryBlocked, exp_alerts: [
           {exp_labels: {job: etcd-archive, instance: "backup:2384", severity: critical},
-           exp_annotations: {summary: "backup:2384: the journal does not work, and cannot be rebuilt without a person"}}]}
-      - {eval_time: 9m, alertname: ArchiverRebuildLostWrites, exp_alerts: []}
-      - {eval_time: 10m, alertname: ArchiverRebuildLostWrites, exp_alerts: [
+           exp_annotations: {summary: "backup:2384: the journal does not work, and cannot be recovered without a person"}}]}
+      - {eval_time: 9m, alertname: ArchiverRecoveryLostWrites, exp_alerts: []}
+      - {eval_time: 10m, alertname: ArchiverRecoveryLostWrites, exp_alerts: [
           {exp_labels: {job: etcd-archive, instance: "backup:2384", severity: critical},
-           exp_annotations: {summary: "backup:2384: a rebuild has lost acknowledged writes, or may have"}}]}
-      - {eval_time: 71m, alertname: ArchiverRebuildLostWrites, exp_alerts: []}
+           exp_annotations: {summary: "backup:2384: a recovery has lost acknowledged writes, or may have"}}]}
+      - {eval_time: 71m, alertname: ArchiverRecoveryLostWrites, exp_alerts: []}
       - {eval_time: 30m, alertname: EtcdAdapterOldStoreCannotContinue, exp_alerts: []}
       - {eval_time: 35m, alertname: EtcdAdapterOldStoreCannotContinue, exp_alerts: [
           {exp_labels: {job: etcd-adapter, instance: "cp1:2381", severity: warning},

@@ -159,15 +159,15 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }}: the journal does not continue the archived cluster"}
-      - alert: ArchiverRebuildBlocked
-        expr: archive_rebuild_blocked > 0
+      - alert: ArchiverRecoveryBlocked
+        expr: archive_recovery_blocked > 0
         for: 2m
         labels: {severity: critical}
-        annotations: {summary: "{{ $labels.instance }}: the journal does not work, and cannot be rebuilt without a person"}
-      - alert: ArchiverRebuildLostWrites
-        expr: time() - (archive_rebuild_loss_timestamp_seconds > 0) < 3600
+        annotations: {summary: "{{ $labels.instance }}: the journal does not work, and cannot be recovered without a person"}
+      - alert: ArchiverRecoveryLostWrites
+        expr: time() - (archive_recovery_loss_timestamp_seconds > 0) < 3600
         labels: {severity: critical}
-        annotations: {summary: "{{ $labels.instance }}: a rebuild has lost acknowledged writes, or may have"}
+        annotations: {summary: "{{ $labels.instance }}: a recovery has lost acknowledged writes, or may have"}
       - alert: ArchiveTrialFailed
         expr: increase(archive_verify_failures_total[2d]) > 0
         labels: {severity: warning}

@@ -10,6 +10,7 @@ use etcd_recovery::archive::copy::Copier;
 use etcd_recovery::archive::moment::{Moment, time};
 use etcd_recovery::archive::store::Archive;
 use etcd_recovery::metrics;
+use etcd_recovery::recover::Recoverer;
 use etcd_recovery::rehearsal::verify_repeatedly;
 use etcd_recovery::restore::{Past, env, ephemeral};
 use etcd_recovery::transfer::{unless_stopped, until_stopped};
@@ -58,7 +59,7 @@ pub enum Command {
 Examples:
   etcd-adapter archive run --to s3://backup/prod --keep 14d --journal-endpoints 10.0.0.1:7400
   etcd-adapter archive run --to /mnt/backup --every 1m30s --journal-endpoints 127.0.0.1:7400
-  etcd-adapter archive run --to s3://backup/prod --journal-endpoints 10.0.0.1:7400 --fence true"
+  etcd-adapter archive run --to s3://backup/prod --journal-endpoints 10.0.0.1:7400 --fence /bin/is-gone"
 )]
 pub struct Run {
     /// The archive to write
@@ -84,8 +85,8 @@ pub struct Run {
     work: Work,
     #[command(flatten)]
     journal: JournalFlags,
-    #[command(flatten, next_help_heading = "To rebuild after a lost majority (without --fence, only to alert)")]
-    rebuild: recover::Flags,
+    #[command(flatten, next_help_heading = "To recover after a lost majority (without --fence, only to alert)")]
+    recover: recover::Flags,
 }
 
 #[derive(Args)]
@@ -157,16 +158,16 @@ pub fn connect(journal: &JournalConfig) -> anyhow::Result<Cluster> {
 }
 
 async fn archive(run: Run) -> anyhow::Result<()> {
-    let Run { to, every, checkpoint_every, keep, verify_every, metrics_listen, work, journal, rebuild } = run;
+    let Run { to, every, checkpoint_every, keep, verify_every, metrics_listen, work, journal, recover } = run;
     let journal = journal.journal()?;
     let (archive, cluster) = (Archive::open(&to)?, connect(&journal)?);
     let listener = journal_client::transport::listen(&metrics_listen).await;
     let listener = listener.with_context(|| format!("cannot listen at {metrics_listen}: choose --metrics-listen"))?;
-    let rebuilder = rebuild.rebuilder(&journal, Some(archive.clone()), work.clone(), true)?;
+    let recoverer = Recoverer { archive: Some(archive.clone()), ..recover.recoverer(&journal, work.clone(), true)? };
     let copier =
         Copier { every, checkpoint_every, keep, ..Copier::new(cluster, journal.name.clone(), archive.clone()) };
     let (verifying, metrics) = (verify_repeatedly(&copier, verify_every, || work.begin()), &copier.metrics);
-    let others = async { tokio::join!(verifying, rebuilder.watch(metrics), metrics::serve(listener, metrics.clone())) };
+    let others = async { tokio::join!(verifying, recoverer.watch(metrics), metrics::serve(listener, metrics.clone())) };
     copier.run(until_stopped(others)).await??;
     Ok(())
 }

@@ -1,5 +1,6 @@
 //! Flags that several subcommands share.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use anyhow::Context;
@@ -14,6 +15,11 @@ pub struct JournalFlags(ArgMatches);
 impl JournalFlags {
     pub fn journal(&self) -> Result<Journal, LoadError> {
         Journal::from_matches(&self.0)
+    }
+
+    /// With defaults for the variables that are not set.
+    pub fn journal_or(&self, variables: BTreeMap<String, String>) -> Result<Journal, LoadError> {
+        Journal::from_matches_or(&self.0, variables)
     }
 }
 

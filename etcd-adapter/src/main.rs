@@ -34,7 +34,7 @@ use journal_service::stderr;
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// Exit code of `compare` for too little data.
+/// Exit code of `compare` for too little data, and of `recover` for a plan that needs `--yes`.
 const UNDECIDED: u8 = 3;
 
 /// The log filter of commands: warnings, and the progress of a replay.
@@ -54,10 +54,10 @@ Examples:
 enum Command {
     /// Create a journal from an etcd snapshot or a stopped etcd's data directory, with the same revisions
     Import(import::Args),
-    /// Create or replace a journal from a snapshot, an archive, a journal, running adapters or a data directory
+    /// Go back to a snapshot, a moment of an archive or a journal, or the state of one adapter
     Restore(restore::Args),
-    /// After a lost majority: find the furthest copy of the journal, and continue it on new nodes
-    Rebuild(recover::Args),
+    /// After a lost majority or a fork: find the furthest copy, and make the cluster work again
+    Recover(recover::Args),
     /// Copy a journal to object storage continuously, and look at what was copied
     #[command(subcommand)]
     Archive(archive::Command),
@@ -112,7 +112,7 @@ fn main() -> ExitCode {
     stderr::flush();
     let Err(error) = done else { return ExitCode::SUCCESS };
     eprintln!("etcd-adapter {name}: {error:#}");
-    if error.is::<compare::Undecided>() {
+    if error.is::<compare::Undecided>() || error.is::<recover::Planned>() {
         return ExitCode::from(UNDECIDED);
     }
     if error.is::<LoadError>() { ExitCode::from(USAGE) } else { ExitCode::FAILURE }
@@ -130,7 +130,7 @@ fn start(command: Command) -> anyhow::Result<()> {
         match command {
             Command::Import(args) => import::run(args).await,
             Command::Restore(args) => restore::run(args).await,
-            Command::Rebuild(args) => recover::run(args).await,
+            Command::Recover(args) => recover::run(args).await,
             Command::Archive(command) => archive::run(command).await,
             Command::Rehearse(args) => rehearse::run(args).await,
             Command::Compare(args) => compare::run(args).await,

@@ -26,12 +26,10 @@ pub struct Access {
     user: Option<String>,
 }
 
-/// Whether `--from` names adapters: URLs with a port and without a path. An archive's URL has a path, or no port.
-pub fn names_adapters(from: &str) -> bool {
-    from.split(',').all(|url| {
-        url.parse::<http::Uri>().is_ok_and(|url| {
-            matches!(url.scheme_str(), Some("http" | "https")) && url.port().is_some() && url.path() == "/"
-        })
+/// Whether a source is an adapter: a URL with a port and without a path. An archive's URL has a path, or no port.
+pub fn names_adapter(from: &str) -> bool {
+    from.parse::<http::Uri>().is_ok_and(|url| {
+        matches!(url.scheme_str(), Some("http" | "https")) && url.port().is_some() && url.path() == "/"
     })
 }
 
@@ -60,10 +58,10 @@ mod tests {
 
     #[test]
     fn the_url_of_an_archive_does_not_name_an_adapter() {
-        assert!(names_adapters("http://127.0.0.1:2379") && names_adapters("https://a:2379/,https://[::1]:2379"));
+        assert!(names_adapter("http://127.0.0.1:2379") && names_adapter("https://[::1]:2379/"));
         for archive in ["https://bucket.s3.eu-central-1.amazonaws.com", "https://minio:9000/backup", "s3://a:1", "a:1"]
         {
-            assert!(!names_adapters(archive), "{archive}");
+            assert!(!names_adapter(archive), "{archive}");
         }
     }
 }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use etcd_recovery::archive::store::Archive;
-use etcd_recovery::restore::{self, env, members_to_keep, read_furthest, read_store};
+use etcd_recovery::restore::{self, env, members_to_keep, read_adapter, read_store};
 use etcd_recovery::transfer::{Content, Destination, Line, unless_stopped};
 use etcd_recovery::work::WorkDir;
 use etcd_replica::boot::{is_data_directory, read_stopped};
@@ -20,28 +20,27 @@ use journal_client::{Description, FillingKind};
 use crate::archive::{JOURNAL_PREFIX, When, connect, open};
 use crate::flags::{JournalFlags, Work};
 use crate::import;
-use crate::rescue::{Access, names_adapters};
+use crate::rescue::{Access, names_adapter};
 
 #[derive(clap::Args)]
 #[command(
     mut_arg("journal", |flag| flag.help("The journal to create or replace [default: kubernetes]")),
     after_help = "\
 Revisions are raised, so that clients list again instead of trusting their caches. Stop the API servers first. An \
-interrupted restore can be run again.
+interrupted restore can be run again. To go on from the furthest copy instead, run `etcd-adapter recover`.
 
 Examples:
   etcd-adapter restore --from backup.db --replace --journal-endpoints 10.0.0.1:7400
   etcd-adapter restore --from s3://backup/prod --at '2 hours ago' --replace --dry-run \\
     --journal-endpoints 10.0.0.1:7400
-  etcd-adapter restore --from http://10.0.0.11:2379,http://10.0.0.12:2379 --replace \\
-    --journal-endpoints 10.0.0.1:7400
+  etcd-adapter restore --from http://10.0.0.11:2379 --replace --journal-endpoints 10.0.0.1:7400
   etcd-adapter restore --from /run/etcd-adapter --file rescue.db
   etcd-adapter restore --from journal:kubernetes --from-journal-endpoints 10.0.0.1:7400 \\
     --journal copy --journal-endpoints 10.0.1.1:7400"
 )]
 pub struct Args {
-    /// A snapshot file; an archive (a URL or a directory); `journal:NAME`, a running or closed journal; the client URLs
-    /// of running adapters, of which the furthest is taken; or the data directory of a stopped adapter or etcd
+    /// A snapshot file; an archive (a URL or a directory); `journal:NAME`, a running or closed journal; the client URL
+    /// of a running adapter; or the data directory of a stopped adapter or etcd
     #[arg(long, value_name = "PLACE")]
     from: String,
     #[command(flatten)]
@@ -78,7 +77,7 @@ pub struct Args {
 enum Kind {
     /// An archive or a journal, which have many moments.
     Entries,
-    Adapters,
+    Adapter,
     StoppedAdapter,
     /// A snapshot file, or etcd's data directory.
     EtcdFiles,
@@ -154,8 +153,13 @@ impl Args {
     fn kind(&self) -> anyhow::Result<Kind> {
         let (from, path) = (&self.from, Path::new(&self.from));
         let is_journal = from.starts_with(JOURNAL_PREFIX);
-        let kind = if names_adapters(from) {
-            Kind::Adapters
+        let usage = |problem: &str| LoadError::Invalid(vec![problem.into()]);
+        ensure!(
+            !from.split_once(',').is_some_and(|(first, _)| names_adapter(first)),
+            usage("--from takes one source: `etcd-adapter recover` finds the furthest copy")
+        );
+        let kind = if names_adapter(from) {
+            Kind::Adapter
         } else if is_journal || from.contains("://") {
             Kind::Entries
         } else {
@@ -170,7 +174,6 @@ impl Args {
                 Kind::Entries
             }
         };
-        let usage = |problem: &str| LoadError::Invalid(vec![problem.into()]);
         ensure!(
             is_journal || self.from_journal_endpoints.is_empty(),
             usage("--from-journal-endpoints needs --from journal:NAME")
@@ -191,10 +194,10 @@ impl Args {
         let (from, path) = (&self.from, Path::new(&self.from));
         let content = match kind {
             Kind::Entries => self.replay(work).await?,
-            Kind::Adapters => {
+            Kind::Adapter => {
+                println!("Source: the adapter {from}.");
                 // The file has no name, so the kernel deletes it when the process ends.
-                let (urls, file) = (Vec::from_iter(from.split(',')), tempfile::tempfile_in(work)?);
-                read_furthest(&urls, |url| self.access.dialer(url), file, &env(work), &print).await?
+                read_adapter(self.access.dialer(from)?, tempfile::tempfile_in(work)?, &env(work), &print).await?
             }
             Kind::StoppedAdapter => {
                 println!("Source: the store in {from}.");
@@ -228,7 +231,7 @@ impl Args {
             ensure!(
                 !Archive::open(&self.from)?.timelines().await?.is_empty(),
                 "{} holds no archive, and is no data directory of an adapter (with `record.json`) or of etcd (with \
-                 `member`). For a node's data directory, use `journal salvage`",
+                 `member`). For a node's data directory, use `etcd-adapter recover`",
                 self.from
             );
         }

@@ -32,7 +32,7 @@ pub use memory::{Fate, MemoryJournal};
 pub use proto::journal::{NamedNode, RetiredDirectory, Superseded};
 pub use remote::{
     Admin, Change, Cluster, Filling, FillingKind, JournalInfo, NewFilling, NewJournal, NodeStatus, Published,
-    RecordedChange, RemoteJournal, RetiredJournal, RunReader, Settings, Stage, Survey, TailFrom,
+    RecordedChange, RemoteJournal, RetiredJournal, RetiredLogs, RunReader, Settings, Stage, Survey, TailFrom,
 };
 pub use tls::Tls;
 pub use transport::{Connector, TcpConnector};

@@ -1,7 +1,10 @@
 //! `journal salvage`: copies the journals of one remaining node of a lost cluster into a new cluster.
 //!
 //! Every entry keeps its time, its writer and its position. Other programs have stored positions: readers store how far
-//! they have read, and adapters identify leases and producers by positions.
+//! they have read.
+//!
+//! A journal of etcd adapters is refused, because a deposed leader's write at the end of the log would come back under
+//! a revision that clients know for another write. `etcd-adapter recover` gives such writes new revisions.
 //!
 //! The new journal therefore begins shortly before the old journal's first entry, which may be far above position 1. At
 //! each position where the old journal holds no entry, the new journal gets an empty entry. Opening the old node's logs
@@ -148,6 +151,11 @@ impl Salvage<'_> {
             "it belongs to another journal: restore that one too, in the same call"
         );
         let log = self.survivor.open(id)?;
+        ensure!(
+            !self.is_of_adapters(id, &log),
+            "it is a journal of etcd adapters: run `etcd-adapter recover {}`, unless that was done",
+            self.survivor.dir.display()
+        );
         let state = state_of(&log, GroupState::Journal(state::Journal::default()))?;
         if state.closed_at().is_some() {
             (self.report)(format!("{name} was closed in the old cluster: later entries are only in its replacement"));
@@ -199,6 +207,18 @@ impl Salvage<'_> {
             (self.report)(format!("the former {name} is closed at {}, and is kept as {}", closed.tail, closed.name));
         }
         Ok(published.description.id)
+    }
+
+    /// Whether a journal begins with an adapter's hello, or has an adapter's checkpoint (docs/FORMATS.md). One of the two
+    /// holds for every journal that adapters can start from.
+    fn is_of_adapters(&self, id: u64, log: &Log) -> bool {
+        let first = |log: &Log| {
+            let entries = log.read_blocking(log.first_position(), end_of(log), WINDOW_BYTES).unwrap_or_default();
+            entries.into_iter().find(is_client_entry).map(|entry| entry.body).unwrap_or_default()
+        };
+        let mut checkpoints = self.catalogue.checkpoints(id).filter_map(|(id, _)| self.survivor.open(id).ok());
+        matches!(first(log)[..], [1, _, 0, 0, 0, 1, 15 | 47, ..])
+            || checkpoints.any(|pieces| first(&pieces).starts_with(&[1, 0x28, 0xb5, 0x2f, 0xfd]))
     }
 
     /// Copies the entries from `start` on, the checkpoints and the quota of the journal `id` into the filling.

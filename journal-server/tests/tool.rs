@@ -228,7 +228,7 @@ fn accepting_a_loss_deletes_and_records_exactly_that() {
 
     let output = journal(&["repair", "DIR", "--accept-loss", "--yes"], data.path());
     assert_eq!(code(&output), 0, "{}", text(&output));
-    assert!(text(&output).contains("use `journal salvage` into a new cluster"), "{}", text(&output));
+    assert!(text(&output).contains("use `etcd-adapter recover`"), "{}", text(&output));
     assert_eq!(code(&journal(&["verify", "DIR"], data.path())), 0);
     data.open(|log| {
         assert_eq!(log.last(), Some(LogId::new(1, 19)));

@@ -221,8 +221,8 @@ fn only_outages_and_data_at_risk_page() {
     let paging: BTreeSet<_> = paging.filter_map(|rule| rule.lines().next()).collect();
     let outages = ["EtcdRequestsFailing", "EtcdNoAdapter", "EtcdAllAdaptersStale"];
     let data_at_risk = ["EtcdAdapterCannotContinue", "EtcdAdapterDisagrees", "JournalDamaged"];
-    let rebuilds = ["ArchiverRebuildBlocked", "ArchiverRebuildLostWrites"];
-    assert_eq!(paging, outages.into_iter().chain(data_at_risk).chain(rebuilds).collect::<BTreeSet<_>>());
+    let recoveries = ["ArchiverRecoveryBlocked", "ArchiverRecoveryLostWrites"];
+    assert_eq!(paging, outages.into_iter().chain(data_at_risk).chain(recoveries).collect::<BTreeSet<_>>());
 }
 
 /// The directory of prometheus and promtool.

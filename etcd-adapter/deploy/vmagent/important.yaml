@@ -30,8 +30,8 @@
     - archive_failures_total
     - archive_gaps_total
     - archive_last_entry_timestamp_seconds
-    - archive_rebuild_blocked
-    - archive_rebuild_loss_timestamp_seconds
+    - archive_recovery_blocked
+    - archive_recovery_loss_timestamp_seconds
     - archive_refuses_journal
     - archive_verify_failures_total
     - etcd_mvcc_db_total_size_in_bytes

@@ -1,5 +1,5 @@
 //! The archiver of a member with `ETCD_ARCHIVE`: a third child, which does the work of `etcd-adapter archive run` with
-//! the member's own connections to the nodes. It never rebuilds, because members are never rebuilt.
+//! the member's own connections to the nodes. It never recovers, because only an operator changes the members.
 //!
 //! Any number of members may write to one archive, because its readers accept parts that overlap. So the members need
 //! no election, and the archive has no gap while one of them runs. The archiver is a process of its own, and its

@@ -1,8 +1,8 @@
-//! Why a rebuild cannot go on. The rebuild decides it, and the archiver's metrics report it.
+//! Why a recovery cannot go on. The recovery decides it, and the archiver's metrics report it.
 
 use std::fmt;
 
-/// Why a rebuild cannot go on.
+/// Why a recovery cannot go on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Blocked {
     pub cause: Cause,
@@ -15,10 +15,13 @@ pub enum Cause {
     MayReturn,
     /// A node or an adapter still sees a leader.
     HasLeader,
-    /// The copies belong to different clusters, or another journal has the name.
+    /// The copies hold two histories.
+    Forked,
+    /// Another journal has the name.
     OtherJournal,
     /// An adapter runs, but does not hand out its state.
     AdapterRefuses,
+    /// The fence does not hold for a lost voter or a silent adapter.
     Fence,
     NoSource,
     MaxLoss,

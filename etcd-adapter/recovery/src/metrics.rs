@@ -23,8 +23,8 @@ proto::declare_metrics! {
     Gauge archive_last_checkpoint_timestamp_seconds "When the last archived checkpoint was registered";
     Gauge archive_last_verified_timestamp_seconds "When a trial restore last gave the right state";
     Gauge archive_refuses_journal "1 while the journal does not continue the archived cluster, and is not archived";
-    Gauge archive_rebuild_blocked "1 while a rebuild needs a person; the log has the reason";
-    Gauge archive_rebuild_loss_timestamp_seconds "When a rebuild last lost writes, or may have";
+    Gauge archive_recovery_blocked "1 while a recovery needs a person; the log has the reason";
+    Gauge archive_recovery_loss_timestamp_seconds "When a recovery last lost writes, or may have";
     Counter archive_failures_total "Attempts to archive that failed; the log has the reasons";
     Counter archive_verify_failures_total "Trial restores that failed; the log has the reasons";
     Counter archive_gaps_total "Times that entries were trimmed before they were archived";
@@ -41,10 +41,10 @@ pub struct Metrics {
     pub last_verified: AtomicU64,
     /// 1 or 0.
     pub refuses: AtomicU64,
-    /// Why the journal, which does not work, is not being rebuilt.
-    pub rebuild_blocked: Mutex<Option<Cause>>,
+    /// Why the journal, which does not work, is not being recovered.
+    pub recovery_blocked: Mutex<Option<Cause>>,
     /// Like the `last_` fields.
-    pub rebuild_loss: AtomicU64,
+    pub recovery_loss: AtomicU64,
     pub failures: AtomicU64,
     pub verify_failures: AtomicU64,
     pub gaps: AtomicU64,
@@ -63,8 +63,8 @@ impl Metrics {
         page.one(archive_last_checkpoint_timestamp_seconds, get(&self.last_checkpoint));
         page.one(archive_last_verified_timestamp_seconds, get(&self.last_verified));
         page.one(archive_refuses_journal, get(&self.refuses));
-        page.one(archive_rebuild_blocked, u8::from(self.rebuild_blocked.lock().is_some_and(Cause::pages)));
-        page.one(archive_rebuild_loss_timestamp_seconds, get(&self.rebuild_loss));
+        page.one(archive_recovery_blocked, u8::from(self.recovery_blocked.lock().is_some_and(Cause::pages)));
+        page.one(archive_recovery_loss_timestamp_seconds, get(&self.recovery_loss));
         page.one(archive_failures_total, get(&self.failures));
         page.one(archive_verify_failures_total, get(&self.verify_failures));
         page.one(archive_gaps_total, get(&self.gaps));

@@ -139,7 +139,7 @@ impl Replica {
         self.reads.last_answer().is_none_or(|answer| answer.at.elapsed() > JOURNAL_LOST_AFTER)
     }
 
-    /// What a rebuild must know about this copy.
+    /// What a recovery must know about this copy.
     pub fn summary(&self) -> Result<Summary, store::StoreError> {
         let is_disputed = self.view.store().origin()?.is_some_and(|origin| origin.dispute.is_some());
         let ApplyStatus { applied, hash, disagrees, doubtful, .. } = *self.apply_status.lock();
@@ -156,7 +156,8 @@ impl Replica {
             hash,
             served: self.served_before.map(|before| before.max(applied).max(forwarded).0),
             has_leader: self.has_leader(),
-            disagrees: is_disputed || is_ahead || doubtful && disagrees.is_some(),
+            disagrees: is_disputed || doubtful && disagrees.is_some(),
+            is_forked: is_ahead,
             known,
             time_ms,
         })

@@ -1,4 +1,4 @@
-//! The summary of an adapter's state, by which a rebuild chooses among copies.
+//! The summary of an adapter's state, by which a recovery chooses among copies.
 
 use std::collections::BTreeMap;
 
@@ -27,8 +27,10 @@ pub struct Summary {
     /// adapter does not know it.
     pub served: Option<u64>,
     pub has_leader: bool,
-    /// Whether the state may be wrong: it differs from that of other adapters, or from the journal's history.
+    /// Whether the state may be wrong: it differs from that of other adapters, or from their reports in the journal.
     pub disagrees: bool,
+    /// Whether the journal's history contradicts this state.
+    pub is_forked: bool,
     /// See [`known_adapters`].
     pub known: BTreeMap<String, String>,
     /// See [`reported_ms`].

@@ -92,6 +92,11 @@ impl Admin {
     /// Creates a filling, and deletes unfinished fillings of the same name. Refused with [`Reason::Exists`] if a
     /// journal has the name, unless the filling is a replacement.
     pub async fn begin_filling(&self, new: NewFilling) -> Result<Filling, Error> {
+        self.begin_filling_for(new, &[]).await
+    }
+
+    /// Like [`Admin::begin_filling`], but the readers of these `others` will follow the new journal, too.
+    pub async fn begin_filling_for(&self, new: NewFilling, others: &[Lineage]) -> Result<Filling, Error> {
         let (cluster, journals) = (self.cluster(), self.list().await?);
         let holder = holder(&journals, &new.name);
         let closes = match holder {
@@ -101,7 +106,11 @@ impl Admin {
             Some(_) => return Err(Refusal::new(Reason::Exists, format!("the journal `{}` exists", new.name)).into()),
             None => None,
         };
-        let request = new.to_wire(holder);
+        let mut request = new.to_wire(holder);
+        for Lineage(other) in others {
+            let is_known = *other == request.lineage || request.replaces.contains(other);
+            request.replaces.extend((!is_known && request.replaces.len() < Lineage::REPLACED_MAX).then_some(*other));
+        }
         let reply = self.ask_catalogue(Repeat::Always, |mut catalogue| {
             let request = request.clone();
             async move { catalogue.begin_filling(request).await }
@@ -134,8 +143,8 @@ impl Filling {
         self.publish_with(None).await
     }
 
-    /// Publishes the journal of a rebuild, and records in the same command which lost clusters this cluster supersedes.
-    /// Never closes a journal: one that has the name comes from another rebuild, and may have acknowledged writes since.
+    /// Publishes the journal of a recovery, and records in the same command which lost clusters this cluster supersedes.
+    /// Never closes a journal: one that has the name comes from another recovery, and may have acknowledged writes since.
     pub async fn publish_superseding(self, superseded: wire::Superseded) -> Result<Published, Error> {
         if let Some(holder) = &self.closes {
             return Err(Refusal::new(Reason::Exists, format!("the journal `{}` exists", holder.name)).into());
@@ -143,7 +152,8 @@ impl Filling {
         self.publish_with(Some(superseded)).await
     }
 
-    async fn publish_with(self, superseded: Option<wire::Superseded>) -> Result<Published, Error> {
+    /// Publishes, whichever journal [`Filling::closes`] names, and records the superseded clusters, if there are any.
+    pub async fn publish_with(self, superseded: Option<wire::Superseded>) -> Result<Published, Error> {
         // Closing cannot be undone, so everything that can be checked is checked first.
         let tail = self.journal.check_tail().await?;
         let description = Description { start: tail.start, tail: tail.tail, ..describe(&self.journal).await? };

@@ -3,8 +3,6 @@
 //! All other calls of a client stay with the cluster that it reached first, and take the first answer. After a lost
 //! majority both would be wrong: new nodes may have the old addresses, and old nodes may come back.
 
-use std::sync::Arc;
-
 use futures::future::join_all;
 use proto::JournalName;
 use proto::journal as wire;
@@ -52,12 +50,7 @@ impl Cluster {
             let errors = addresses.iter().zip(&answers).filter_map(|(address, it)| Some((address, it.as_ref().err()?)));
             return Err(failure(&errors.collect::<Vec<_>>(), self.nodes.configured().len() / 2 + 1));
         };
-        let nodes = self.nodes.fresh();
-        nodes.check_cluster(&best.cluster_id)?;
-        let member = |address: &String| wire::NodeAddress { node_id: 0, address: address.clone() };
-        nodes.update_members(&best.nodes.iter().map(member).collect::<Vec<_>>());
-        let cluster = Cluster { nodes: Arc::new(nodes), settings: self.settings.clone() };
-        Ok((cluster.journal_with_id(best.id), best.clone()))
+        Ok((self.within(&best.cluster_id, &best.nodes)?.journal_with_id(best.id), best.clone()))
     }
 
     async fn describe_at(&self, nodes: &Nodes, address: &str, name: &JournalName) -> Result<Description, Error> {

@@ -36,7 +36,7 @@ use describe::first_to_describe;
 pub use filling::{Filling, FillingKind, NewFilling, Published};
 use leader::Leader;
 use nodes::{Backoff, Nodes};
-pub use retired::RetiredJournal;
+pub use retired::{RetiredJournal, RetiredLogs};
 pub use run::RunReader;
 pub use survey::Survey;
 pub use tail::TailFrom;
@@ -101,6 +101,15 @@ impl Cluster {
     /// A client of the same endpoints that is not bound to a cluster yet.
     pub fn fresh(&self) -> Cluster {
         Cluster { nodes: Arc::new(self.nodes.fresh()), settings: self.settings.clone() }
+    }
+
+    /// A new client that stays with the cluster of this id, and also knows these addresses of its nodes.
+    pub fn within(&self, cluster_id: &str, addresses: &[impl AsRef<str>]) -> Result<Cluster, Error> {
+        let cluster = self.fresh();
+        cluster.nodes.check_cluster(cluster_id)?;
+        let member = |address: &str| wire::NodeAddress { node_id: 0, address: address.to_owned() };
+        cluster.nodes.update_members(&addresses.iter().map(|it| member(it.as_ref())).collect::<Vec<_>>());
+        Ok(cluster)
     }
 
     /// The journal with that name.

@@ -22,16 +22,22 @@ impl Admin {
     /// be repeated. The node refuses with [`Reason::NotReady`](crate::Reason) unless its own [`Survey`](super::Survey)
     /// shows that the majority is lost. Takes about [`Settings::admin_timeout`] at most.
     pub async fn retire(&self, address: &str, cluster_id: &str) -> Result<(), Error> {
+        self.retire_without(address, cluster_id, &[]).await
+    }
+
+    /// Like [`Admin::retire`], but the silent nodes in `gone` count as lost: see [`Survey::gone`](super::Survey::gone).
+    pub async fn retire_without(&self, address: &str, cluster_id: &str, gone: &[String]) -> Result<(), Error> {
         let settings = Settings { leader_timeout: self.settings.admin_timeout, ..self.settings.clone() };
         let retire = |address: &str| {
             let mut node = self.nodes.retirement(address)?;
-            let request = wire::RetireRequest { cluster_id: cluster_id.to_owned() };
+            let request = wire::RetireRequest { cluster_id: cluster_id.to_owned(), gone: gone.to_vec() };
             Ok(async move { node.retire(request).await })
         };
         Admin::new(self.nodes.clone(), settings).ask(Some(address), Repeat::Always, retire).await.map(drop)
     }
 
-    /// Opens a journal in a retired directory of the node at this address. Refused with
+    /// Opens a journal in a retired directory of the node at this address, or in the data that the node runs on, if
+    /// `directory` is the name that this data would get. Refused with
     /// [`Reason::NoSuchJournal`](crate::Reason) if the directory has no such journal, and with
     /// [`Reason::Invalid`](crate::Reason) if the log is damaged or missing.
     pub async fn retired_journal(
@@ -47,16 +53,32 @@ impl Admin {
             Ok(async move { node.describe_retired(request).await })
         };
         let reply = admin.ask(Some(address), Repeat::Always, describe).await?;
-        let described = reply.description.unwrap_or_default();
-        Ok(RetiredJournal {
-            admin,
-            address: address.to_owned(),
-            directory: directory.to_owned(),
-            quota_bytes: described.journal.as_ref().map_or(0, |journal| journal.quota_bytes),
-            description: description(described)?,
-            committed: Position(reply.committed),
-            others: reply.others,
-        })
+        RetiredJournal::new(reply, Arc::new(OnNode { admin, address: address.into(), directory: directory.into() }))
+    }
+}
+
+/// The logs of one data directory.
+#[async_trait]
+pub trait RetiredLogs: Send + Sync {
+    /// The next run of a journal or a checkpoint.
+    async fn read(&self, journal_id: u64, from: u64) -> Result<wire::TailReply, Error>;
+}
+
+struct OnNode {
+    admin: Admin,
+    address: String,
+    directory: String,
+}
+
+#[async_trait]
+impl RetiredLogs for OnNode {
+    async fn read(&self, journal_id: u64, from: u64) -> Result<wire::TailReply, Error> {
+        let read = |address: &str| {
+            let mut node = self.admin.nodes.retirement(address)?;
+            let request = wire::ReadRetiredRequest { directory: self.directory.clone(), journal_id, from };
+            Ok(async move { node.read_retired(request).await })
+        };
+        self.admin.ask(Some(&self.address), Repeat::Always, read).await
     }
 }
 
@@ -64,9 +86,7 @@ impl Admin {
 /// be committed, because the lost nodes may have acknowledged them.
 #[derive(Clone)]
 pub struct RetiredJournal {
-    admin: Admin,
-    address: String,
-    directory: String,
+    logs: Arc<dyn RetiredLogs>,
     description: Description,
     committed: Position,
     others: Vec<String>,
@@ -74,6 +94,17 @@ pub struct RetiredJournal {
 }
 
 impl RetiredJournal {
+    pub fn new(reply: wire::DescribeRetiredReply, logs: Arc<dyn RetiredLogs>) -> Result<RetiredJournal, Error> {
+        let described = reply.description.unwrap_or_default();
+        Ok(RetiredJournal {
+            logs,
+            quota_bytes: described.journal.as_ref().map_or(0, |journal| journal.quota_bytes),
+            description: description(described)?,
+            committed: Position(reply.committed),
+            others: reply.others,
+        })
+    }
+
     /// Has the ids of the old cluster, the term of the last entry, and only the checkpoints that can be read.
     pub fn description(&self) -> &Description {
         &self.description
@@ -94,13 +125,8 @@ impl RetiredJournal {
     }
 
     async fn read(&self, reader: &mut RunReader) -> Result<Run, TailError> {
-        let (journal_id, from) = (self.description.id.0, reader.next.0);
-        let read = |address: &str| {
-            let mut node = self.admin.nodes.retirement(address)?;
-            let request = wire::ReadRetiredRequest { directory: self.directory.clone(), journal_id, from };
-            Ok(async move { node.read_retired(request).await })
-        };
-        match self.admin.ask(Some(&self.address), Repeat::Always, read).await?.kind {
+        let from = reader.next.0;
+        match self.logs.read(self.description.id.0, from).await?.kind {
             Some(tail_reply::Kind::Run(run)) if run.to > from => reader.take(run),
             Some(tail_reply::Kind::Gap(gap)) => Err(TailError::Gap { start: Position(gap.start) }),
             _ => Err(TailError::Broken { at: reader.next, why: "the retired log ends too early".into() }),

@@ -1,8 +1,8 @@
-//! The evidence that a cluster has lost its majority for good. A rebuild and each node that it retires judge by the same
+//! The evidence that a cluster has lost its majority for good. A recovery and each node that it retires judge by the same
 //! functions, each from a survey of its own.
 //!
 //! Silence is never evidence. A voter counts as lost only if a node of its name answers at its address with another
-//! node id, which means that the voter's data directory is not there any more.
+//! node id, which means that the voter's data directory is not there any more, or if the operator has given it up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,6 +20,8 @@ const ADDRESSES_MAX: usize = 256;
 #[derive(Debug, Clone, Default)]
 pub struct Survey {
     pub nodes: BTreeMap<String, Result<NodeStatus, Error>>,
+    /// The names or addresses of the machines that the operator has given up. This counts only while they are silent.
+    pub gone: Vec<String>,
 }
 
 impl Admin {
@@ -48,21 +50,31 @@ impl Survey {
         self.answers().flat_map(|(address, node)| node.retired.iter().map(move |it| (address, it))).collect()
     }
 
-    /// The nodes that form a new cluster once they are all empty. Fails unless each answers, and all have one list.
+    /// The nodes that form a new cluster once they are all empty. Fails unless each answers, and all have one list. A
+    /// survivor may still have an old list, which names nodes that do not answer.
     pub fn initial_cluster(&self) -> Result<Vec<NamedNode>, String> {
-        let mut listing = self.answers().map(|(_, node)| node).filter(|node| !node.initial_cluster.is_empty());
-        let first = listing.next().ok_or("no node that was started with initial-cluster answers")?;
-        let differs = |node: &NodeStatus| {
-            format!("{} and {} were not started with the same initial-cluster and cluster-token", first.name, node.name)
+        let listing = self.answers().map(|(_, node)| node).filter(|node| !node.initial_cluster.is_empty());
+        let lists: BTreeMap<u64, &NodeStatus> = listing.map(|node| (node.list_hash, node)).collect();
+        let complete = |first: &NodeStatus| -> Result<Vec<NamedNode>, String> {
+            let present = |listed: &NamedNode| match self.at(listed)? {
+                node if node.list_hash == first.list_hash => Ok(NamedNode { node_id: node.node_id, ..listed.clone() }),
+                node => Err(format!(
+                    "{} and {} were not started with the same initial-cluster and cluster-token",
+                    first.name, node.name
+                )),
+            };
+            first.initial_cluster.iter().map(present).collect()
         };
-        if let Some(other) = listing.find(|node| node.list_hash != first.list_hash) {
-            return Err(differs(other));
+        let (complete, lacking): (Vec<_>, Vec<_>) = lists.into_values().map(complete).partition(Result::is_ok);
+        if complete.len() > 1 {
+            return Err("the nodes of two different initial-clusters answer: stop those of one".into());
         }
-        let present = |listed: &NamedNode| match self.at(listed)? {
-            node if node.list_hash == first.list_hash => Ok(NamedNode { node_id: node.node_id, ..listed.clone() }),
-            node => Err(differs(node)),
-        };
-        first.initial_cluster.iter().map(present).collect()
+        let none = || Err("no node that was started with initial-cluster answers".into());
+        complete.into_iter().chain(lacking).next().unwrap_or_else(none)
+    }
+
+    pub fn is_gone(&self, name: &str, address: &str) -> bool {
+        self.gone.iter().any(|it| it == name || it == address)
     }
 
     /// The voters and spares of a cluster. Empty if no node remembers it.
@@ -79,7 +91,10 @@ impl Survey {
             return Err(format!("{} belongs to a member of the program `etcd`, which is never retired", node.name));
         }
         let lost = self.lost_of(members)?;
-        self.initial_cluster()?;
+        // The successors of nodes that were given up may have addresses that a survivor does not know.
+        if self.gone.is_empty() {
+            self.initial_cluster()?;
+        }
         Ok(lost)
     }
 
@@ -88,7 +103,7 @@ impl Survey {
         node_name.contains(':')
     }
 
-    /// For how long no answering node of the cluster has seen a working leader, in any journal. At most the uptime of
+    /// For how long no answering node of the cluster has seen a working leader of the catalogue. At most the uptime of
     /// these nodes, because they know nothing of the time before. `None` if no node of the cluster answers.
     pub fn without_leader(&self, cluster_id: &str) -> Option<Duration> {
         // A leader without a majority still contacts its followers, so only the leader knows whether it works. The
@@ -156,6 +171,7 @@ impl Survey {
             match self.at(node) {
                 _ if self.has_answered(node.node_id) => others.push(format!("{} has its data", node.name)),
                 Ok(_) => gone.extend(votes.then_some(node)),
+                Err(_) if self.is_gone(&node.name, &node.address) => gone.extend(votes.then_some(node)),
                 Err(why) => {
                     silent.insert(&node.address);
                     others.push(why);
@@ -215,7 +231,7 @@ mod tests {
     }
 
     fn survey(nodes: impl IntoIterator<Item = NodeStatus>) -> Survey {
-        Survey { nodes: nodes.into_iter().map(|node| (node.address.clone(), Ok(node))).collect() }
+        Survey { nodes: nodes.into_iter().map(|node| (node.address.clone(), Ok(node))).collect(), gone: Vec::new() }
     }
 
     fn lost(nodes: impl IntoIterator<Item = NodeStatus>) -> Result<Vec<u64>, String> {
@@ -251,6 +267,17 @@ mod tests {
             let refused = lost(nodes).unwrap_err();
             assert!(refused.contains(why), "{refused}");
         }
+    }
+
+    #[test]
+    fn silent_voters_are_lost_only_if_the_operator_gives_them_up() {
+        let lost = |gone: &[&str], nodes: Vec<NodeStatus>| {
+            let gone = gone.iter().map(|it| it.to_string()).collect();
+            Survey { gone, ..survey(nodes) }.lost_voters("old").map(|lost| lost.len())
+        };
+        assert!(lost(&["n1"], vec![survivor()]).is_err());
+        assert_eq!(lost(&["n1", "h:2"], vec![survivor()]), Ok(2));
+        assert!(lost(&["n1", "n2"], vec![old(2, 1, &[&[1, 2, 3]]), survivor()]).is_err(), "n2 answers");
     }
 
     #[test]

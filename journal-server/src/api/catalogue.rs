@@ -197,7 +197,7 @@ impl CatalogueService {
     }
 }
 
-/// Checks what a rebuild says that the cluster `own` supersedes.
+/// Checks what a recovery says that the cluster `own` supersedes.
 fn superseded_in(wire: wire::Superseded, own: ClusterId) -> Result<Superseded, Refusal> {
     let wire::Superseded { clusters, nodes } = wire;
     let is_other = |text: &String| text.parse::<ClusterId>().is_ok_and(|id| id != own && id.to_string() == *text);

@@ -5,6 +5,7 @@ pub mod caller;
 mod catalogue;
 pub mod clients;
 mod cluster;
+mod directory;
 pub mod front;
 mod journal;
 pub mod live_view;
@@ -16,6 +17,7 @@ pub mod rules;
 
 pub use catalogue::CatalogueService;
 pub use cluster::ClusterService;
+pub use directory::stopped_journal;
 pub use journal::JournalService;
 pub use peer::PeerService;
 pub use retirement::{RetiredLogs, RetirementService};

@@ -1,7 +1,6 @@
-//! The gRPC service `Retirement`: retires this node, and serves the logs of its retired directories read-only.
+//! The gRPC service `Retirement`: retires this node, and serves its logs to their very end, retired or not.
 //!
-//! No other service shows these logs, because they end in entries that may never have been committed. They are read as
-//! `journal salvage` reads them.
+//! No other service shows these ends, because they hold entries that may never have been committed.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -9,26 +8,21 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use journal_log::Log;
 use proto::JournalName;
-use proto::journal::{self as wire, retirement_server, tail_reply};
+use proto::journal::{self as wire, retirement_server};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use super::journal::run_out;
-use super::{caller, checkpoint_out, denied, journal_info};
+use super::directory::Directory;
+use super::{caller, denied};
 use crate::api::clients::Client;
 use crate::api::front::Charges;
 use crate::api::rules::{Action, Rules};
-use crate::config::ENTRY_BYTES_CEILING;
-use crate::identity::{ClusterId, DirLock, retired};
-use crate::journal::Run;
+use crate::identity::retired;
 use crate::node::retirement::Retirement;
 use crate::process::env::{Drive, Env};
-use crate::process::fatal::ExitReason;
 use crate::refusal::{self, Reason, Refusal};
-use crate::salvage::{Survivor, WINDOW_BYTES, committed_of, end_of, is_client_entry, state_of};
-use crate::state::{self, Catalogue, GroupState, Stage};
+use crate::salvage::WINDOW_BYTES;
 
 /// The node closes retired logs that were not read for this long, so that an operator can salvage or delete them. It
 /// also lists the directories again at this interval.
@@ -42,20 +36,34 @@ pub struct RetirementService {
 }
 
 impl RetirementService {
-    /// Adds what a rebuild needs to this node's status.
+    /// Adds what a recovery needs to this node's status.
     pub(super) fn add_to(&self, status: &mut wire::StatusReply) {
         self.retirement.describe(status);
         status.retired = self.logs.listed();
+    }
+
+    /// Works on a retired directory, or on the data that this node runs on. That data has the name that it keeps when
+    /// the node retires, so a reader never gets the entries of two different logs.
+    async fn with<T: Send + 'static>(
+        &self,
+        name: String,
+        work: impl FnOnce(&mut Directory) -> Result<T, Status> + Send + 'static,
+    ) -> Result<T, Status> {
+        if self.retirement.directory_name().is_none_or(|own| own != name) {
+            return self.logs.with(name, work).await;
+        }
+        let groups = self.retirement.groups().ok_or_else(|| Refusal::new(Reason::Invalid, "its logs are not open"))?;
+        self.logs.env.blocking(move || work(&mut Directory::running(groups))).await
     }
 }
 
 #[tonic::async_trait]
 impl retirement_server::Retirement for RetirementService {
     async fn retire(&self, request: Request<wire::RetireRequest>) -> Result<Response<wire::RetireReply>, Status> {
-        let (_, extensions, wire::RetireRequest { cluster_id }) = request.into_parts();
+        let (_, extensions, wire::RetireRequest { cluster_id, gone }) = request.into_parts();
         self.rules.decide(caller(&extensions), Action::Administer, JournalName::SYSTEM).map_err(denied)?;
         if self.retirement.belongs_to(&cluster_id) {
-            self.retirement.on_request(&cluster_id).await?;
+            self.retirement.on_request(&cluster_id, gone).await?;
             Err(Refusal::new(Reason::NotReady, "this node has retired, and is restarting").into())
         } else if self.logs.listed().iter().any(|directory| directory.cluster_id == cluster_id) {
             Ok(Response::new(wire::RetireReply {}))
@@ -72,18 +80,9 @@ impl retirement_server::Retirement for RetirementService {
         let (rules, caller) = (self.rules.clone(), caller(&extensions).clone());
         rules.decide(&caller, Action::Read, &name).map_err(denied)?;
         let describe = move |open: &mut Directory| {
-            let may_read = |id: u64| {
-                open.catalogue.name_for_rules(id).is_some_and(|it| rules.decide(&caller, Action::Read, it).is_ok())
-            };
-            let id = open.catalogue.by_name(&name).map(|(id, _)| id).filter(|id| may_read(*id));
-            let id = id.ok_or_else(|| refusal::no_such_journal(format!("named `{name}` in the retired directory")))?;
-            let journals = open.catalogue.journals.iter().filter(|(other, it)| {
-                **other != id && it.stage == Stage::Published && it.checkpoint.is_none() && may_read(**other)
-            });
-            let others = journals.map(|(_, it)| it.name.clone()).collect();
-            Ok(wire::DescribeRetiredReply { others, ..open.describe(id).map_err(unreadable)? })
+            open.describe(&name, |other| rules.decide(&caller, Action::Read, other).is_ok())
         };
-        self.logs.with(directory, describe).await.map(Response::new)
+        self.with(directory, describe).await.map(Response::new)
     }
 
     async fn read_retired(
@@ -100,22 +99,12 @@ impl retirement_server::Retirement for RetirementService {
         let read = move |open: &mut Directory| {
             let name = open.catalogue.name_for_rules(journal_id).ok_or_else(|| refusal::no_such_journal(journal_id))?;
             rules.decide(&caller, Action::Read, name).map_err(|_| denied(rules.deny_id(&caller, journal_id)))?;
-            open.read(journal_id, from).map_err(unreadable)
+            open.read(journal_id, from)
         };
-        let mut response = Response::new(wire::TailReply { kind: Some(self.logs.with(directory, read).await?) });
+        let mut response = Response::new(self.with(directory, read).await?);
         response.extensions_mut().insert(charges);
         Ok(response)
     }
-}
-
-/// Whether the data is damaged or missing, so that another attempt would fail, too.
-fn is_lasting(error: &anyhow::Error) -> bool {
-    ExitReason::of(error) == ExitReason::DataDir
-}
-
-fn unreadable(error: anyhow::Error) -> Status {
-    let why = format!("{error:#}");
-    if is_lasting(&error) { Refusal::new(Reason::Invalid, why).into() } else { Status::unavailable(why) }
 }
 
 /// The retired directories of this node.
@@ -143,7 +132,7 @@ impl RetiredLogs {
         while !self.listed().is_empty() {
             tokio::time::sleep(IDLE).await;
             self.open.lock().await.retain(|_, (_, used)| used.elapsed() < IDLE);
-            // After an error the earlier list stays, because a rebuild must know of every copy.
+            // After an error the earlier list stays, because a recovery must know of every copy.
             drop(self.list().await);
         }
     }
@@ -169,86 +158,13 @@ impl RetiredLogs {
         let work = move || {
             let (directory, used) = match open.entry(name) {
                 Entry::Occupied(entry) => entry.into_mut(),
-                Entry::Vacant(entry) => entry.insert((Directory::open(&env, &path)?, Instant::now())),
+                Entry::Vacant(entry) => entry
+                    .insert((Directory::stopped(env.fs.clone(), &path, env.drive == Drive::Threads)?, Instant::now())),
             };
             let result = work(directory);
             *used = Instant::now();
             result
         };
         self.env.blocking(work).await
-    }
-}
-
-/// An open retired directory. All its methods block.
-struct Directory {
-    survivor: Survivor,
-    catalogue: Catalogue,
-    logs: BTreeMap<u64, Log>,
-    /// Keeps `journal salvage` and `journal repair` out.
-    _lock: Option<DirLock>,
-}
-
-impl Directory {
-    fn open(env: &Env, path: &Path) -> Result<Directory, Status> {
-        // Check first, because taking the lock would create a directory that an operator has just deleted.
-        env.fs.list(path).map_err(|error| unreadable(error.into()))?;
-        let lock = (env.drive == Drive::Threads).then(|| DirLock::take(path)).transpose();
-        let lock = lock.map_err(|error| Status::unavailable(error.to_string()))?;
-        let (survivor, catalogue) = Survivor::with_catalogue(env.fs.clone(), path).map_err(unreadable)?;
-        Ok(Directory { survivor, catalogue, logs: BTreeMap::new(), _lock: lock })
-    }
-
-    fn log(&mut self, id: u64) -> anyhow::Result<Log> {
-        Ok(match self.logs.entry(id) {
-            Entry::Occupied(entry) => entry.get().clone(),
-            Entry::Vacant(entry) => entry.insert(self.survivor.open(id)?).clone(),
-        })
-    }
-
-    fn describe(&mut self, id: u64) -> anyhow::Result<wire::DescribeRetiredReply> {
-        let log = self.log(id)?;
-        let state = state_of(&log, GroupState::Journal(state::Journal::default()))?;
-        let first = self.catalogue.journals.get(&id).map_or(1, |record| record.first);
-        let start = state.start().max(log.first_position()).max(first);
-        let tail = end_of(&log).max(start);
-        let listed: Vec<_> = self.catalogue.checkpoints(id).map(|(id, it)| (id, it.clone())).collect();
-        let mut checkpoints = Vec::new();
-        for (id, checkpoint) in listed {
-            let Some(registered) = checkpoint.registered.filter(|it| it.position < tail) else { continue };
-            match self.log(id) {
-                Ok(pieces) if end_of(&pieces) >= registered.end => {
-                    checkpoints.push(checkpoint_out(id, &checkpoint, &log));
-                }
-                Err(error) if !is_lasting(&error) => return Err(error),
-                Ok(_) | Err(_) => {}
-            }
-        }
-        let description = wire::DescribeReply {
-            journal: Some(journal_info(id, self.catalogue.journals.get(&id))),
-            start,
-            tail,
-            term: log.last().map_or(0, |last| last.term),
-            cluster_id: ClusterId(self.survivor.ids.cluster).to_string(),
-            entry_bytes_max: ENTRY_BYTES_CEILING,
-            disk_bytes: log.bytes_above(0),
-            checkpoints,
-            closed: state.closed_at().is_some(),
-            ..wire::DescribeReply::default()
-        };
-        let committed = committed_of(&log);
-        Ok(wire::DescribeRetiredReply { description: Some(description), committed, others: Vec::new() })
-    }
-
-    fn read(&mut self, id: u64, from: u64) -> anyhow::Result<tail_reply::Kind> {
-        let log = self.log(id)?;
-        let (start, end) = (log.first_position().max(1), end_of(&log));
-        if from < start {
-            return Ok(tail_reply::Kind::Gap(wire::Gap { start }));
-        }
-        let mut entries = if from < end { log.read_blocking(from, end, WINDOW_BYTES)? } else { Vec::new() };
-        let to = entries.last().map_or(from, |last| last.id.position + 1);
-        entries.retain(is_client_entry);
-        let term = log.last().map_or(0, |last| last.term);
-        Ok(tail_reply::Kind::Run(run_out(Run { from, to, entries, watermark: end, term })))
     }
 }

@@ -31,7 +31,7 @@ pub enum Action {
     Append,
     Read,
     Trim,
-    /// Create or delete a journal, or set its quota. For `system`: change members, transfer leaderships, and rebuild.
+    /// Create or delete a journal, or set its quota. For `system`: change members, transfer leaderships, and recover.
     Administer,
 }
 

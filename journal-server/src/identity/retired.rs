@@ -87,7 +87,7 @@ pub fn list(fs: &dyn Fs, dir: &Path) -> io::Result<Vec<wire::RetiredDirectory>> 
             Ok(file) => members(&file),
             // Step 1 was interrupted, and the node has kept its data.
             Err(NodeFileError::Io(error)) if error.kind() == ErrorKind::NotFound => return None,
-            // List the directory anyway, because a rebuild must know of every copy.
+            // List the directory anyway, because a recovery must know of every copy.
             Err(_) => None,
         };
         Some(wire::RetiredDirectory { name, cluster_id, node_id, members })

@@ -1,10 +1,10 @@
-//! The node's part in a rebuild after a lost majority. A node retires (see [`crate::identity::retired`]) for one of two
+//! The node's part in a recovery after a lost majority. A node retires (see [`crate::identity::retired`]) for one of two
 //! reasons:
 //!
 //! - **An administrator asks**, and the node's own [`Survey`] shows that the majority is lost. The check does not rely
 //!   on the caller, because a mistaken or slow caller must not end a cluster that works, or that has recovered.
 //! - **Its cluster is superseded.** Probes carry the superseded clusters in both directions, because either side may be
-//!   unable to reach the other. The node then retires even if it has a leader, because the rebuilt journal has the
+//!   unable to reach the other. The node then retires even if it has a leader, because the recovered journal has the
 //!   higher generation, and adapters have left the old one. But a node whose cluster has a still higher generation,
 //!   from a later restore, stays, because the adapters have followed that one.
 //!
@@ -68,12 +68,17 @@ impl Retirement {
         Arc::new(Retirement { config, identity, admin, fatal_error, groups, leaders, stays })
     }
 
-    fn groups(&self) -> Option<Arc<Groups>> {
+    pub fn groups(&self) -> Option<Arc<Groups>> {
         self.groups.borrow().clone()
     }
 
     pub fn belongs_to(&self, cluster_id: &str) -> bool {
         self.identity.cluster_id().is_some_and(|own| own.to_string() == cluster_id)
+    }
+
+    /// The name that this node's data gets if the node retires. `None` without a cluster.
+    pub fn directory_name(&self) -> Option<String> {
+        Some(format!("{}-{}", self.identity.cluster_id()?, self.identity.node_id()))
     }
 
     /// Adds what a [`Survey`] needs to this node's status.
@@ -91,10 +96,11 @@ impl Retirement {
         status.leaders = self.leaders.lock().iter().map(seen).collect();
     }
 
+    /// Only the catalogue counts. Other journals may outlive its majority, but then nothing can be repaired or trimmed.
     fn note_leaders(&self) {
         let Some(groups) = self.groups() else { return };
         let quorum_age_ms_max = self.config.raft.election_max.as_millis() as u64;
-        let leader = |group: Arc<Group>| {
+        let leader = |group: &Group| {
             let status = group.status();
             let is_seen = match status.role {
                 Role::Leader => status.quorum_age_ms.is_some_and(|age| age <= quorum_age_ms_max),
@@ -102,7 +108,7 @@ impl Retirement {
             };
             status.leader.filter(|_| is_seen).map(|(node, _)| (node, Instant::now()))
         };
-        let seen: Vec<_> = groups.all().into_iter().filter_map(leader).collect();
+        let seen = leader(groups.system());
         let mut leaders = self.leaders.lock();
         leaders.extend(seen);
         if leaders.len() > LEADERS_MAX {
@@ -112,11 +118,11 @@ impl Retirement {
     }
 
     /// Retires if the cluster of this node has lost its majority. On success, the process is ending.
-    pub async fn on_request(&self, cluster_id: &str) -> Result<(), Refusal> {
+    pub async fn on_request(&self, cluster_id: &str, gone: Vec<String>) -> Result<(), Refusal> {
         if Survey::is_etcd_member(&self.config.name) {
             return Err(Refusal::new(Reason::Invalid, "the node of a member of the program `etcd` never retires"));
         }
-        let survey = self.admin.survey().await;
+        let survey = Survey { gone, ..self.admin.survey().await };
         let not_ready = |why: String| Refusal::new(Reason::NotReady, format!("this node does not retire: {why}"));
         if !survey.nodes.values().flatten().any(|node| node.node_id == self.identity.node_id().0) {
             return Err(not_ready("it does not reach itself at its advertised address".to_owned()));
@@ -160,7 +166,7 @@ impl Retirement {
                 tracing::warn!(%trouble, "not retiring, because this cluster was restored after it was superseded");
             });
         } else {
-            self.retire("a rebuild has superseded it").await;
+            self.retire("a recovery has superseded it").await;
         }
     }
 

@@ -28,7 +28,7 @@ pub enum Command {
         record: JournalRecord,
         holder: u64,
     },
-    /// Gives a filling its name, on the same condition. A rebuild also records the clusters that it supersedes.
+    /// Gives a filling its name, on the same condition. A recovery also records the clusters that it supersedes.
     Publish {
         id: u64,
         holder: u64,

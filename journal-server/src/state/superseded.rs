@@ -1,4 +1,4 @@
-//! The lost clusters that this cluster takes the place of. The command that publishes a rebuilt journal records them,
+//! The lost clusters that this cluster takes the place of. The command that publishes a recovered journal records them,
 //! so no cluster counts as superseded before its successor has the data.
 
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ pub struct Superseded {
 }
 
 impl Superseded {
-    /// Limit on the recorded clusters. Each rebuild adds one or two, and the oldest are forgotten.
+    /// Limit on the recorded clusters. Each recovery adds one or two, and the oldest are forgotten.
     pub const CLUSTERS_MAX: usize = 16;
     /// Limit on the awaited nodes, because each is probed until it answers.
     pub const AWAITED_MAX: usize = 64;
@@ -24,7 +24,7 @@ impl Superseded {
 impl Catalogue {
     pub(super) fn supersede(&mut self, new: &Superseded) {
         let Superseded { clusters, awaited } = &mut self.superseded;
-        // The journals of one cluster are rebuilt one after the other. Only the first names the nodes to wait for.
+        // The journals of one cluster are recovered one after the other. Only the first names the nodes to wait for.
         if new.clusters.iter().all(|cluster| clusters.contains(cluster)) {
             return;
         }

@@ -24,7 +24,7 @@ const RECORD: &str = "accepted-losses.jsonl";
 const RESTORE_ADVICE: &str = "\
 If another node has the deleted entries, start this node. If none has them, clients may remember entries that are
 gone, and this command does not raise the generation that tells them so. For a journal of etcd adapters, keep this
-node stopped and use `journal salvage` into a new cluster, which raises the revisions (docs/operations/damage.md).";
+node stopped and use `etcd-adapter recover`, which raises the revisions (docs/operations/lost-majority.md).";
 
 #[derive(clap::Args)]
 #[command(after_help = "\

@@ -19,13 +19,13 @@ surviving nodes, and start a new cluster of empty nodes. `journal verify` shows 
 journal: choose the node with the highest last term, and among equal terms the one with the highest position.
 Entries that only the lost nodes had are lost.
 
-A running or stopped adapter may hold more than any node: see docs/operations/lost-majority.md first.
+A journal of etcd adapters is refused: use `etcd-adapter recover` (docs/operations/lost-majority.md).
 
 Clients find a journal only once it is complete. If the command is interrupted, run it again.
 
 Examples:
   journal salvage /var/lib/journal                # all journals of the node
-  journal salvage /var/lib/journal kubernetes")]
+  journal salvage /var/lib/journal audit")]
 pub struct Args {
     /// The data directory of a stopped node, or a copy of it
     #[arg(value_name = "DIR")]

@@ -1,4 +1,4 @@
-//! The nodes' part in a rebuild, with real processes: refusals, retiring, retired logs, and superseded clusters.
+//! The nodes' part in a recovery, with real processes: refusals, retiring, retired logs, and superseded clusters.
 
 use std::fmt::Debug;
 use std::net::TcpListener;
@@ -70,7 +70,8 @@ impl Nodes {
     async fn refuses(&self, node: usize, cluster_id: &str, why: &str) {
         let refused = async || {
             let channel = channel(&self.addresses[node], connector(), &ChannelOptions::default()).unwrap();
-            let answer = RetirementClient::new(channel).retire(RetireRequest { cluster_id: cluster_id.into() }).await;
+            let request = RetireRequest { cluster_id: cluster_id.into(), ..RetireRequest::default() };
+            let answer = RetirementClient::new(channel).retire(request).await;
             let message = answer.expect_err("the node must not retire").message().to_owned();
             if message.contains(why) { Ok(()) } else { Err(message) }
         };
@@ -152,7 +153,7 @@ async fn a_lost_cluster_retires_and_cannot_return() {
     };
     assert_eq!(reason(publish(&new).await), Some(Reason::Invalid));
     publish(&old).await.unwrap();
-    assert_eq!(reason(publish(&old).await), Some(Reason::Exists), "a second rebuild must not close the first");
+    assert_eq!(reason(publish(&old).await), Some(Reason::Exists), "a second recovery must not close the first");
 
     nodes.start(3, "old", &[]);
     nodes.status(3, |it| it.cluster_id == new && it.retired.len() == 1).await;

@@ -6,7 +6,7 @@
 //!     entries/FROM-TO-TIME                     the entries of [FROM, TO), the latest of them admitted at TIME
 //!     checkpoints/POSITION/FROM-TO-TIME        pieces of the checkpoint at POSITION
 //!     checkpoints/POSITION/registered          the checkpoint's metadata, as JSON; written last
-//! rebuilds/LINEAGE-GENERATION-KEY              the report of the rebuild that began this timeline, as text
+//! recoveries/LINEAGE-GENERATION-KEY            the report of the recovery that began this timeline, as text
 //! ```
 //!
 //! An object named `FROM-TO-TIME` is a *part*. It holds runs (batches of consecutive entries) in the form in which the
@@ -285,14 +285,14 @@ impl Archive {
     /// A report lies outside its timeline's directory, because it is written before that journal is published. The
     /// directory of a journal that never existed would hide the timeline before it.
     fn report_path(&self, timeline: Timeline) -> Path {
-        self.root.clone().join("rebuilds").join(timeline.to_string())
+        self.root.clone().join("recoveries").join(timeline.to_string())
     }
 
     pub async fn keep_report(&self, timeline: Timeline, text: String) -> anyhow::Result<()> {
         self.put(&self.report_path(timeline), text.into_bytes()).await
     }
 
-    /// The report of the rebuild that began this timeline. `None` if it began in another way.
+    /// The report of the recovery that began this timeline. `None` if it began in another way.
     pub async fn report(&self, timeline: Timeline) -> anyhow::Result<Option<String>> {
         match self.get(&self.report_path(timeline)).await {
             Ok(text) => Ok(Some(String::from_utf8_lossy(&text).into_owned())),

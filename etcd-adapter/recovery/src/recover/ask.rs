@@ -1,16 +1,17 @@
-//! Takes a survey: asks the nodes, the adapters and the archive.
+//! Takes a survey: asks the adapters, the nodes and the archive, and opens the logs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::join_all;
 use journal_client::transport::check_address;
-use journal_client::{Description, Error, ReadJournal, Reason, RetiredJournal};
+use journal_client::{Description, Error, NodeStatus, ReadJournal, Reason, RemoteJournal, RetiredJournal};
 use proto::Lineage;
 use tokio::time::{Instant, timeout};
 
+use super::given::Held;
 use super::plan::works;
-use super::survey::{Archived, Known, Log, Place, Survey};
-use super::{LONG, Rebuilder};
+use super::survey::{Archived, Known, Log, Place, Survey, group_on};
+use super::{LONG, Mode, Recoverer};
 use crate::archive::moment::Moment;
 use crate::archive::store::Archive;
 use crate::blocked::{Blocked, Cause};
@@ -19,12 +20,16 @@ use crate::restore::choose;
 /// Limit on the adapters that are learned from copies, because a member list may name any number.
 const EXPECTED_MAX: usize = 256;
 
-/// What one survey passes to the next. It saves work, and a rebuild that starts without it comes to the same result.
+/// What one survey passes to the next. A recovery that starts without it comes to the same result.
 #[derive(Default)]
 pub struct Seen {
     expected: BTreeMap<String, String>,
     /// A retired directory never changes, and opening its log may take long.
-    pub logs: BTreeMap<Place, Result<RetiredJournal, Error>>,
+    retired: BTreeMap<Place, Result<RetiredJournal, Error>>,
+    /// The logs of the last survey.
+    pub logs: BTreeMap<Place, RetiredJournal>,
+    /// See [`Survey::forked`].
+    pub forked: BTreeMap<Place, String>,
     /// The last listing of the archive, and until when it may be used.
     archive: Option<(Instant, Result<Option<Archived>, String>)>,
 }
@@ -40,42 +45,63 @@ impl Seen {
     }
 }
 
-impl Rebuilder {
-    /// The latest journal of the name, if a majority confirms its leader. This needs only the right to read it.
-    pub(super) async fn serving(&self, may_work: impl Fn(&str) -> bool) -> Option<Description> {
+impl Recoverer {
+    /// The latest journal of the name, if a majority confirms its tail. This needs only the right to read it.
+    pub(super) async fn serving(&self, may_work: impl Fn(&str) -> bool) -> Option<(RemoteJournal, Description)> {
         let (journal, description) = self.cluster.latest(&self.name, None).await.ok()?;
-        let works = may_work(&description.cluster_id)
-            && timeout(self.timeout, journal.check_tail()).await.is_ok_and(|tail| tail.is_ok());
-        works.then_some(description)
+        if !may_work(&description.cluster_id) {
+            return None;
+        }
+        let tail = timeout(self.timeout, journal.check_tail()).await.ok()?.ok()?;
+        Some((journal, Description { start: tail.start, tail: tail.tail, ..description }))
     }
 
-    pub(super) async fn survey(&self, seen: &mut Seen) -> Result<Survey, Blocked> {
-        let mut survey = Survey {
-            archive: self.archived(seen).await,
-            nodes: journal_client::Survey::default(),
-            serving: None,
-            adapters: BTreeMap::new(),
-            expected: BTreeMap::new(),
-            named: self.adapters.clone(),
-            logs: Vec::new(),
-            damaged: Vec::new(),
-        };
-        self.ask_adapters(&mut survey, seen).await;
-        // Ask the nodes last, because a silent adapter takes long, and the evidence must be fresh.
-        survey.nodes = self.cluster.admin().survey().await;
-        survey.serving = self.serving(|cluster| works(&survey, cluster)).await;
-        if survey.serving.is_none() {
-            self.open_logs(&mut survey, seen).await?;
+    pub(super) async fn survey(&self, seen: &mut Seen, mode: Mode) -> Result<Survey, Blocked> {
+        let mut survey =
+            Survey { archive: self.archived(seen).await, named: self.adapters.clone(), ..Survey::default() };
+        for given in &self.given {
+            if let Held::State(state) = &given.held {
+                seen.expect(&state.0.known);
+                survey.stores.push((given.place.clone(), state.0.clone()));
+            }
         }
+        if mode != Mode::Force {
+            self.ask_adapters(&mut survey, seen).await;
+        }
+        // Ask the nodes last, because a silent adapter takes long, and the evidence must be fresh.
+        survey.nodes = journal_client::Survey { gone: self.gone.clone(), ..self.cluster.admin().survey().await };
+        let serving = self.serving(|cluster| works(&survey, cluster) || self.has_voters(&survey, cluster)).await;
+        survey.serving = serving.as_ref().map(|(_, description)| description.clone());
+        self.open_logs(&mut survey, seen).await?;
+        let closed = survey.closed().find_map(|log| seen.logs.get(&log.place));
+        let compared = match (&serving, closed) {
+            (Some((journal, description)), _) => self.compare(journal, description, &survey, seen).await,
+            (None, Some(log)) => self.compare(log, log.description(), &survey, seen).await,
+            (None, None) => Ok(Vec::new()),
+        };
+        // A failed comparison proves nothing.
+        for it in compared.unwrap_or_default().into_iter().filter(|it| !it.is_equal) {
+            seen.forked.insert(it.place, format!("it differs from the journal below {}", it.end));
+        }
+        survey.forked.clone_from(&seen.forked);
         self.site.on_survey(&mut survey);
         Ok(survey)
+    }
+
+    /// Whether a majority of the journal's voters answers. The journal may then work even without the catalogue.
+    fn has_voters(&self, survey: &Survey, cluster_id: &str) -> bool {
+        let nodes = || survey.answers().map(|(_, node)| node).filter(|node| node.cluster_id == cluster_id);
+        let answers = |id: &&u64| nodes().any(|node: &NodeStatus| node.node_id == **id);
+        let mut groups = nodes().filter_map(|node| group_on(node, self.name.as_str()));
+        groups.any(|group| 2 * group.voters.iter().filter(answers).count() > group.voters.len())
     }
 
     /// Asks the known adapters, and then those that their answers name.
     async fn ask_adapters(&self, survey: &mut Survey, seen: &mut Seen) {
         loop {
-            let known = self.adapters.iter().chain(seen.expected.values()).filter(|it| check_address(it).is_ok());
-            let unasked: BTreeSet<String> = known.filter(|it| !survey.adapters.contains_key(*it)).cloned().collect();
+            let known = self.adapters.iter().chain(&self.hints).chain(seen.expected.values());
+            let unasked = known.filter(|it| check_address(it).is_ok() && !survey.adapters.contains_key(*it));
+            let unasked: BTreeSet<String> = unasked.cloned().collect();
             if unasked.is_empty() {
                 break;
             }
@@ -87,27 +113,50 @@ impl Rebuilder {
     }
 
     async fn open_logs(&self, survey: &mut Survey, seen: &mut Seen) -> Result<(), Blocked> {
-        for (address, directory) in survey.nodes.retired() {
-            let place = Place::Log { address: address.to_owned(), directory: directory.name.clone() };
-            let opened = match seen.logs.get(&place) {
-                Some(opened) => opened.clone(),
-                None => self.cluster.admin().retired_journal(address, &directory.name, &self.name).await,
-            };
-            match &opened {
-                Ok(log) => survey.logs.push(Log {
-                    place: place.clone(),
-                    description: log.description().clone(),
-                    committed: log.committed(),
-                    others: log.others().to_vec(),
-                }),
-                Err(Error::Refused(it)) if it.reason == Reason::NoSuchJournal => {}
-                Err(Error::Refused(it)) if it.reason == Reason::Invalid => {
-                    survey.damaged.push((place.clone(), it.to_string()));
-                }
-                // Do not go on without it, because it may be the furthest copy.
-                Err(error) => return Err(Cause::Failed.because(format!("cannot open {place}: {error}"))),
+        let (admin, mut opened) = (self.cluster.admin(), Vec::new());
+        for (address, node) in survey.answers() {
+            let running = Place::running(address, node);
+            if let (Place::Log { directory, .. }, Some(_)) = (&running, group_on(node, self.name.as_str())) {
+                // A failure need not stop a recovery, because the log is opened again once its node has retired.
+                let log = timeout(self.timeout, admin.retired_journal(address, directory, &self.name)).await;
+                let log = log.unwrap_or_else(|_| Err(Error::Unavailable("no answer".into())));
+                opened.push((running, true, log));
             }
-            seen.logs.insert(place, opened);
+            // A journal that works is later than those of retired directories, or has all that they hold.
+            for directory in node.retired.iter().filter(|_| survey.serving.is_none()).map(|it| it.name.clone()) {
+                let place =
+                    Place::Log { name: node.name.clone(), address: address.into(), directory: directory.clone() };
+                let log = match seen.retired.get(&place) {
+                    Some(log) => log.clone(),
+                    None => admin.retired_journal(address, &directory, &self.name).await,
+                };
+                match &log {
+                    Err(Error::Refused(it)) if matches!(it.reason, Reason::NoSuchJournal | Reason::Invalid) => {}
+                    // Do not go on without it, because it may be the furthest copy.
+                    Err(error) => return Err(Cause::Failed.because(format!("cannot open a log of {place}: {error}"))),
+                    Ok(_) => {}
+                }
+                seen.retired.insert(place.clone(), log.clone());
+                opened.push((place, false, log));
+            }
+        }
+        for given in &self.given {
+            if let Held::Log(log) = &given.held {
+                opened.push((given.place.clone(), false, Ok((**log).clone())));
+            }
+        }
+        seen.logs.clear();
+        for (place, is_running, log) in opened {
+            match log {
+                Ok(log) => {
+                    let (description, others) = (log.description().clone(), log.others().to_vec());
+                    let committed = log.committed();
+                    survey.logs.push(Log { place: place.clone(), is_running, description, committed, others });
+                    seen.logs.insert(place, log);
+                }
+                Err(Error::Refused(it)) if it.reason == Reason::NoSuchJournal => {}
+                Err(error) => survey.damaged.push((place, error.to_string())),
+            }
         }
         Ok(())
     }

@@ -5,25 +5,27 @@ use std::io::{Cursor, Empty, Read, Seek, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::transfer::Content;
 use anyhow::{Context, anyhow, ensure};
 use async_trait::async_trait;
 use etcd_file::{Reader, Tail as Wal};
 use etcd_replica::env::{Drive, Env, Hashes, InMemory};
 use etcd_replica::summary::{known_adapters, reported_ms};
 use futures::{StreamExt, TryStreamExt};
-use journal_client::{Description, Error, JournalIdentity, ReadJournal, Tail, TailStream};
+use journal_client::{Description, Error, JournalIdentity, ReadJournal, Tail, TailEntry, TailStream};
 use proto::{JournalId, Position};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
+use super::ask::Seen;
+use super::given::Held;
 use super::plan::Source;
 use super::report::Chosen;
 use super::survey::{Place, Survey};
-use super::{Event, LONG, Rebuilder};
+use super::{Event, LONG, Recoverer};
 use crate::archive::journal::ArchivedJournal;
 use crate::archive::store::Timeline;
 use crate::restore::restore;
+use crate::transfer::Content;
 
 /// Room for one temporary copy of the data.
 pub struct Work {
@@ -47,19 +49,48 @@ impl Work {
     }
 }
 
-/// The log is not the history that was acknowledged, so reading it again would not help.
+/// The log and this other copy differ below this position, so reading the log again would not help.
 #[derive(Debug)]
 pub struct Differs(pub Place, pub Position);
 
 impl std::fmt::Display for Differs {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "it differs from {} at {}, so it ends in a deposed leader's entries", self.0, self.1)
+        write!(f, "it differs from {} below {}, so it ends in a deposed leader's entries", self.0, self.1)
     }
 }
 
-impl Rebuilder {
+/// The result of comparing one committed entry of a copy with a journal.
+pub(super) struct Compared {
+    pub place: Place,
+    /// The position after the entry.
+    pub end: Position,
+    pub is_equal: bool,
+}
+
+impl Recoverer {
+    /// Reads the state of a source of the journal `old`.
+    pub(super) async fn read_source(
+        &self,
+        old: JournalIdentity,
+        source: Source,
+        (survey, seen): (&Survey, &Seen),
+        (env, file): (&Env, Box<dyn File>),
+    ) -> anyhow::Result<(Content, Chosen)> {
+        let place = source.place.clone();
+        let given = self.given.iter().find(|it| it.place == place).map(|it| &it.held);
+        match (&place, given) {
+            (Place::Adapter { address, .. }, _) => self.read_adapter(old, source, address, env, file).await,
+            (Place::Archive, _) => self.read_archive(old, source, survey, env).await,
+            (_, Some(Held::State(state))) => {
+                let (summary, content) = (**state).clone();
+                Ok((content, Chosen { verified: source.end, source, time_ms: summary.time_ms, known: summary.known }))
+            }
+            _ => self.read_log(source, survey, seen, env).await,
+        }
+    }
+
     /// Reads the snapshot of the adapter at `address`.
-    pub(super) async fn read_adapter(
+    async fn read_adapter(
         &self,
         old: JournalIdentity,
         source: Source,
@@ -78,7 +109,7 @@ impl Rebuilder {
         Ok((content, Chosen { verified: source.end, source, time_ms: summary.time_ms, known: summary.known }))
     }
 
-    pub(super) async fn read_archive(
+    async fn read_archive(
         &self,
         old: JournalIdentity,
         source: Source,
@@ -93,58 +124,86 @@ impl Rebuilder {
         Ok((content, Chosen { verified: source.end, source, time_ms, known }))
     }
 
-    /// Replays a retired log. Its entries from `committed` on may be a deposed leader's. So the log must have the
-    /// archive's last entry, and its replay must pass through the state of each adapter. The writes after all of these
-    /// get new revisions.
-    pub(super) async fn read_log(
+    /// Replays a log. Its entries from `committed` on may be a deposed leader's. So the log must have the last committed
+    /// entries of the archive and the other logs, and its replay must pass through the state of each adapter. The
+    /// writes after all of these get new revisions.
+    async fn read_log(
         &self,
-        (log, committed): (Arc<dyn ReadJournal>, Position),
         source: Source,
         survey: &Survey,
+        seen: &Seen,
         env: &Env,
     ) -> anyhow::Result<(Content, Chosen)> {
-        let history = log.describe().await?;
-        let archived = timeout(self.timeout * LONG, self.compare_with_archive(&*log, &history, survey));
-        let archived = archived.await.context("no answer")??;
+        let log = seen.logs.get(&source.place).context("it is not open")?;
+        let (history, mut verified) = (log.description(), log.committed());
+        for Compared { place, end, is_equal } in self.compare(log, history, survey, seen).await? {
+            ensure!(is_equal, Differs(place, end));
+            verified = verified.max(end);
+        }
         let witnesses: Vec<_> =
             survey.witnesses(history.identity()).map(|(place, it)| (place, Position(it.applied), it.hash)).collect();
-        let verified = witnesses.iter().map(|(_, position, _)| *position).fold(committed.max(archived), Position::max);
+        let hashed = witnesses.iter().filter(|(.., hash)| *hash != 0);
+        let verified = hashed.map(|(_, position, _)| *position).fold(verified, Position::max);
+        let log = Arc::new(log.clone());
         let (mut content, revision) = replay_through(log, &witnesses, verified, env, self.timeout * LONG).await?;
         let (time_ms, known) = (reported_ms(content.state()), known_adapters(content.state()));
         content.renumber_after(revision, self.site.now_ms()).await?;
         Ok((content, Chosen { verified: verified.min(source.end), source, time_ms, known }))
     }
 
-    /// Returns the position up to which the archive confirms the log. One entry is enough, because its time of
-    /// admission tells it from a resent copy, and two logs with the same entry have the same prefix.
-    async fn compare_with_archive(
+    /// Compares a journal with the archive and with each log, at the last committed entry that both have. One entry is
+    /// enough, because its time of admission tells it from a resent copy, and two logs with the same entry have the
+    /// same prefix. A copy that cannot be read proves nothing, and is left out.
+    pub(super) async fn compare(
         &self,
-        log: &dyn ReadJournal,
+        journal: &dyn ReadJournal,
         history: &Description,
         survey: &Survey,
-    ) -> anyhow::Result<Position> {
-        let part =
-            survey.archived().filter(|it| it.journal.identity == history.identity()).and_then(|it| it.last.as_ref());
-        let Some((archive, part)) = self.archive.as_ref().zip(part) else { return Ok(Position::NONE) };
-        let runs = timeout(self.timeout, archive.read(part)).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
-        // An archive that cannot be read proves nothing against the log.
-        let runs = runs.unwrap_or_else(|error| {
-            self.site.on_event(Event::Step(&format!("the log is not compared with the archive: {error:#}")));
-            Vec::new()
-        });
-        let mut entries = runs.into_iter().flat_map(|run| run.entries);
-        let Some(last) = entries.rfind(|it| (history.start..history.tail).contains(&it.position)) else {
-            return Ok(Position::NONE);
-        };
-        let run = log.tail(last.position).await?.try_next().await?.context("the log ends too early")?;
-        ensure!(run.entries.first() == Some(&last), Differs(Place::Archive, last.position));
-        Ok(last.position.next())
+        seen: &Seen,
+    ) -> anyhow::Result<Vec<Compared>> {
+        let (mut entries, range) = (Vec::new(), history.start..history.tail);
+        let part = survey.archive_of(history.identity()).and_then(|it| it.last.as_ref());
+        if let Some((archive, part)) = self.archive.as_ref().zip(part) {
+            let runs = timeout(self.timeout, archive.read(part)).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
+            let runs = runs.unwrap_or_else(|error| {
+                self.site.on_event(Event::Step(&format!("the archive is not compared: {error:#}")));
+                Vec::new()
+            });
+            let last = runs.into_iter().flat_map(|run| run.entries).rfind(|it| range.contains(&it.position));
+            entries.extend(last.map(|last| (Place::Archive, last)));
+        }
+        for log in survey.logs_of(history.identity()) {
+            let last = Position(log.committed.min(history.tail).0.saturating_sub(1));
+            if let Some(open) = seen.logs.get(&log.place).filter(|_| last >= log.description.start.max(history.start))
+                && let Ok(Ok(Some(entry))) = timeout(self.timeout, entry_at(open, last)).await
+            {
+                entries.push((log.place.clone(), entry));
+            }
+        }
+        let mut compared = Vec::new();
+        for (place, entry) in entries {
+            let own = timeout(self.timeout * LONG, entry_at(journal, entry.position)).await.context("no answer")??;
+            compared.push(Compared { place, end: entry.position.next(), is_equal: own == Some(entry) });
+        }
+        Ok(compared)
+    }
+}
+
+/// `None` if Raft has used the position.
+async fn entry_at(journal: &dyn ReadJournal, position: Position) -> anyhow::Result<Option<TailEntry>> {
+    let mut runs = journal.tail(position).await?;
+    loop {
+        let run = runs.try_next().await?.context("the log ends too early")?;
+        if run.to > position {
+            return Ok(run.entries.into_iter().next().filter(|entry| entry.position == position));
+        }
     }
 }
 
 /// Replays a log. Fails with [`Differs`] unless it has each of these state hashes at its position. The checksum of the
 /// entry there would not do, because an adapter resends an entry to the next leader, which may give it the same
-/// position after another prefix. Positions below the replay's checkpoint need no check, because that is committed.
+/// position after another prefix. Positions below the replay's checkpoint need no check, because that is committed. A
+/// snapshot has the hash 0, which is not checked.
 ///
 /// Also returns the revision at `verified`.
 pub(super) async fn replay_through(
@@ -157,7 +216,7 @@ pub(super) async fn replay_through(
     let positions = witnesses.iter().map(|(_, position, _)| *position).chain([verified]);
     let env = Env { hashes: Hashes::at(positions), ..env.clone() };
     let content = replay(log.clone(), &log.describe().await?, &env, stall_max).await?;
-    for (place, position, hash) in witnesses {
+    for (place, position, hash) in witnesses.iter().filter(|(.., hash)| *hash != 0) {
         ensure!(env.hashes.get(*position).is_none_or(|own| own == *hash), Differs(place.clone(), *position));
     }
     Ok((content, env.hashes.revision(verified).context("the replay has noted no revision")?))

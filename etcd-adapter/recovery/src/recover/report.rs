@@ -1,10 +1,10 @@
-//! The report of a rebuild: where each copy ends, and what is lost. Pure.
+//! The report of a recovery: where each copy ends, and what is lost. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use etcd_replica::summary::Summary;
-use journal_client::JournalIdentity;
+use journal_client::{Description, JournalIdentity};
 use proto::Position;
 
 use super::plan::Source;
@@ -32,7 +32,7 @@ pub struct Report {
     pub new: JournalIdentity,
     pub source: Place,
     pub end: Position,
-    /// The rebuilt journal holds every acknowledged entry below this position.
+    /// The new journal holds every acknowledged entry below this position.
     pub verified: Position,
     pub time_ms: u64,
     /// The adapters that may have acknowledged writes from `verified` on.
@@ -50,6 +50,8 @@ pub enum Verdict {
     MayBeLost,
     /// The journal is known to have reached `to`, which is beyond the source.
     Lost { to: Position },
+    /// Other copies hold another history, which does not continue.
+    Forked,
 }
 
 /// Whether this text of a report says that writes are lost, or may be.
@@ -58,80 +60,116 @@ pub fn is_lossy(text: &str) -> bool {
 }
 
 impl Report {
-    /// `before` is the survey by which the source was chosen, and `now` the latest. Both count, because an adapter may
-    /// have died or come back meanwhile. `skipped` has the reasons why other sources were not used.
+    /// `before` is the survey by which the source was chosen, and `now` the latest. An adapter counts as heard only if
+    /// it answers now, because the old majority may have returned to it meanwhile. `skipped` has the reasons why other sources were not used.
     pub fn new(
         old: JournalIdentity,
         chosen: &Chosen,
         [before, now]: [&Survey; 2],
         skipped: &BTreeMap<Place, String>,
     ) -> Report {
-        let Chosen { source: Source { place, end }, verified, time_ms, known } = chosen.clone();
-        let all = before.summaries().chain(now.summaries()).map(|(_, it)| it);
-        let summaries: Vec<&Summary> = all.filter(|it| it.journal() == old).collect();
+        let Chosen { source: Source { place, end, .. }, verified, time_ms, known } = chosen.clone();
+        let all = before.summaries().chain(now.summaries()).filter(|(place, _)| !now.apart.contains(place));
+        let summaries: Vec<&Summary> = all.map(|(_, it)| it).filter(|it| it.journal() == old).collect();
         let served = |it: &Summary| Position(it.served.unwrap_or(0).max(it.applied));
         // An adapter that disagrees was not compared with the source, so its positions prove nothing about a log.
-        let is_clear = |it: &Summary| it.served.is_some() && !it.disagrees;
         let is_heard = |name: &String| {
-            let its = || summaries.iter().filter(|it| it.name == *name);
-            its().any(|it| is_clear(it)) && its().all(|it| served(it) <= verified)
+            now.witnesses(old).any(|(_, it)| it.name == *name && it.served.is_some())
+                && summaries.iter().filter(|it| it.name == *name).all(|it| served(it) <= verified)
         };
         let mut names: BTreeSet<String> = known.into_keys().chain(summaries.iter().map(|it| it.name.clone())).collect();
+        names.remove("");
+        let has_answers = !names.is_empty() && !summaries.is_empty();
         // An adapter that the operator has named may have started after the end of the source.
         let never_answered = |address: &String| !matches!(before.adapters.get(address), Some(Ok(_)));
         let named = now.silent().into_iter().filter(|(_, it)| now.named.contains(it) && never_answered(it));
         names.extend(named.map(|(name, _)| name));
         let unheard: Vec<String> = names.into_iter().filter(|name| !is_heard(name)).collect();
 
-        let logs = || now.logs.iter().filter(|log| log.description.identity() == old);
-        let archived = now.archived().filter(|it| it.journal.identity == old);
-        let reached = summaries.iter().map(|it| served(it)).chain(logs().map(|log| log.committed));
-        let verdict = match reached.chain(archived.map(|it| it.end)).max() {
+        let reached = summaries.iter().map(|it| served(it)).chain(now.logs_of(old).map(|log| log.committed));
+        let verdict = match reached.chain(now.archive_of(old).map(|it| it.end)).max() {
+            _ if !now.apart.is_empty() => Verdict::Forked,
             Some(to) if to > end => Verdict::Lost { to },
-            _ if unheard.is_empty() && !summaries.is_empty() => Verdict::NothingLost,
+            _ if unheard.is_empty() && has_answers => Verdict::NothingLost,
             _ => Verdict::MayBeLost,
         };
-
-        let mut notes = Vec::new();
-        for log in logs() {
-            let (place, tail, term) = (&log.place, log.description.tail, log.description.term);
-            notes.push(format!("{place} ends at {tail} in term {term}, and is committed up to {}", log.committed));
-        }
-        for (place, it) in before.summaries().chain(now.summaries()).collect::<BTreeMap<_, _>>() {
-            let served = it.served.map_or("an unknown position".into(), |served| served.to_string());
-            notes.push(if it.journal() == old {
-                let doubt = if it.disagrees { ", but its state may be wrong" } else { "" };
-                format!("{place} ends at {}, and has served up to {served}{doubt}", it.applied)
-            } else {
-                format!("{place} holds an earlier journal")
-            });
-        }
-        notes.extend(now.silent().iter().map(|(name, address)| format!("the adapter {name} ({address}) is silent")));
-        let silent_nodes = now.nodes.nodes.iter().filter(|(_, answer)| answer.is_err());
-        notes.extend(silent_nodes.map(|(address, _)| format!("the node at {address} is silent, and may have a log")));
-        notes.extend(archived.map(|it| format!("the archive ends at {}", it.end)));
-        notes.extend(now.archive.as_ref().err().map(|why| format!("the archive cannot be read: {why}")));
-        let unusable = skipped.iter().chain(now.damaged.iter().map(|(place, why)| (place, why)));
-        notes.extend(unusable.map(|(place, why)| format!("{place} is skipped: {why}")));
-        let others: BTreeSet<&str> = logs().flat_map(|log| &log.others).map(String::as_str).collect();
-        notes.extend(others.iter().map(|name| format!("the journal `{name}` is not rebuilt by this run")));
+        let mut notes = listing(now, Some(old), skipped);
+        let others: BTreeSet<&str> = now.logs_of(old).flat_map(|log| &log.others).map(String::as_str).collect();
+        let stays = |name: &&str| format!("the journal `{name}` is not part of this recovery");
+        notes.extend(others.iter().map(stays));
         Report { old, new: old, source: place, end, verified, time_ms, unheard, verdict, notes }
     }
+
+    /// The last line of the report.
+    pub fn loss(&self) -> String {
+        let Report { end, verified, unheard, .. } = self;
+        let through = if unheard.is_empty() { "any adapter".into() } else { unheard.join(", ") };
+        let may = format!("writes through {through} from position {verified} ({}) on may be lost", when(self.time_ms));
+        match self.verdict {
+            Verdict::NothingLost => NOTHING_LOST.to_owned(),
+            Verdict::MayBeLost => format!("Verdict: {may}."),
+            Verdict::Lost { to } => format!("Verdict: the positions {end} to {to} are lost, and {may}."),
+            Verdict::Forked => {
+                "Verdict: the writes of the other history are not continued. Its copies are kept.".into()
+            }
+        }
+    }
+}
+
+/// A state has no time if all its adapters had stopped.
+fn when(time_ms: u64) -> String {
+    if time_ms == 0 { "time unknown".into() } else { format!("{} UTC", time(time_ms)) }
+}
+
+/// One line about each copy, and about each machine that may have one. `journal` is the one that continues.
+pub fn listing(survey: &Survey, journal: Option<JournalIdentity>, skipped: &BTreeMap<Place, String>) -> Vec<String> {
+    let line = |place: &Place, of: JournalIdentity, end: String| {
+        let mut line = format!("{place} ends at position {end}");
+        if journal != Some(of) {
+            let since = if of.generation == 0 { "the first".into() } else { format!("from {}", when(of.generation)) };
+            line += &format!(", in the journal {:016x} (generation: {since})", of.key);
+        }
+        if survey.apart.contains(place) || survey.apart.is_empty() && survey.forked.contains_key(place) {
+            line += ", and holds another history";
+        }
+        line
+    };
+    let mut lines = Vec::new();
+    for (place, it) in survey.summaries() {
+        let mut end = format!("{} ({})", it.applied, when(it.time_ms));
+        end.extend(it.served.filter(|served| *served > it.applied).map(|to| format!(", but has served up to {to}")));
+        end.extend(it.disagrees.then_some(", with a state that may be wrong"));
+        lines.push(line(&place, it.journal(), end));
+    }
+    for log in &survey.logs {
+        let Description { tail, term, .. } = log.description;
+        let mut end = format!("{tail} in term {term}, committed up to {}", log.committed);
+        if let (Place::Log { directory, .. }, false) = (&log.place, log.is_running) {
+            end += &format!(", in retired/{directory}");
+        }
+        lines.push(line(&log.place, log.description.identity(), end));
+    }
+    if let Some(it) = survey.archived() {
+        let time_ms = it.last.as_ref().map_or(0, |part| part.time_ms);
+        lines.push(line(&Place::Archive, it.journal.identity, format!("{} ({})", it.end, when(time_ms))));
+    }
+    let state = |name: &str, address: &str| if survey.nodes.is_gone(name, address) { "given up" } else { "silent" };
+    for (name, address) in survey.silent() {
+        lines.push(format!("the adapter {name} ({address}) is {}, and may have a copy", state(&name, &address)));
+    }
+    let silent_nodes = survey.nodes.nodes.iter().filter(|(_, answer)| answer.is_err());
+    lines.extend(silent_nodes.map(|(address, _)| format!("the node at {address} is silent, and may have a copy")));
+    lines.extend(survey.archive.as_ref().err().map(|why| format!("the archive cannot be read: {why}")));
+    let unusable = skipped.iter().chain(survey.damaged.iter().map(|(place, why)| (place, why)));
+    lines.extend(unusable.map(|(place, why)| format!("{place} is skipped: {why}")));
+    lines
 }
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Report { source, end, verified, unheard, .. } = self;
-        // A state has no time if all its adapters had stopped.
-        let when = if self.time_ms == 0 { "time unknown".into() } else { format!("{} UTC", time(self.time_ms)) };
-        writeln!(f, "Rebuild of {} UTC from {source}, up to position {end} ({when}):", time(self.new.generation))?;
+        let (Report { source, end, .. }, made) = (self, time(self.new.generation));
+        writeln!(f, "Recovery of {made} UTC from {source}, up to position {end} ({}):", when(self.time_ms))?;
         self.notes.iter().try_for_each(|note| writeln!(f, "- {note}"))?;
-        let through = if unheard.is_empty() { "any adapter".into() } else { unheard.join(", ") };
-        let may = format!("writes through {through} from position {verified} ({when}) on may be lost");
-        match self.verdict {
-            Verdict::NothingLost => f.write_str(NOTHING_LOST),
-            Verdict::MayBeLost => write!(f, "Verdict: {may}."),
-            Verdict::Lost { to } => write!(f, "Verdict: the positions {end} to {to} are lost, and {may}."),
-        }
+        f.write_str(&self.loss())
     }
 }

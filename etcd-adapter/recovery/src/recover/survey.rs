@@ -1,20 +1,20 @@
-//! What a rebuild knows: the answers of the nodes and the adapters, the retired logs, and the archive. Only data.
+//! What a recovery knows: the answers of the nodes and the adapters, their logs, and the other copies. Only data.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use crate::transfer::remote::Unheard;
 use etcd_replica::summary::Summary;
 use journal_client::{Description, JournalIdentity, NodeStatus};
-use proto::journal::Stage;
-use proto::{JournalId, Lineage, Position};
+use proto::journal::{GroupStatus, Stage};
+use proto::{JournalId, Lineage, NodeId, Position};
 
 use crate::archive::store::Part;
+use crate::transfer::remote::Unheard;
 
 #[derive(Debug, Clone)]
 pub struct Survey {
     pub nodes: journal_client::Survey,
-    /// The journal of the name, if a majority has just confirmed its leader.
+    /// The journal of the name, if a majority has just confirmed its tail.
     pub serving: Option<Description>,
     /// By address.
     pub adapters: BTreeMap<String, Result<Summary, Unheard>>,
@@ -22,17 +22,32 @@ pub struct Survey {
     pub expected: BTreeMap<String, String>,
     /// The addresses of adapters that the operator has named.
     pub named: Vec<String>,
+    /// The stores and snapshots that the operator has named.
+    pub stores: Vec<(Place, Summary)>,
     pub logs: Vec<Log>,
-    /// The retired logs that cannot be opened, each with the reason.
+    /// The logs that cannot be opened, each with the reason.
     pub damaged: Vec<(Place, String)>,
     /// `None` if there is no archive, or if it holds no journal of the name.
     pub archive: Result<Option<Archived>, String>,
+    /// The copies that contradict other copies of their journal, each with the reason.
+    pub forked: BTreeMap<Place, String>,
+    /// After a fork, the copies of the histories that do not continue. They are neither a source nor a witness.
+    pub apart: BTreeSet<Place>,
 }
 
-/// The journal of the name in a retired directory.
+impl Default for Survey {
+    fn default() -> Survey {
+        let (nodes, serving, adapters, expected, named, stores, logs, damaged, forked, apart) = Default::default();
+        Survey { nodes, serving, adapters, expected, named, stores, logs, damaged, archive: Ok(None), forked, apart }
+    }
+}
+
+/// The journal of the name in a node's data directory.
 #[derive(Debug, Clone)]
 pub struct Log {
     pub place: Place,
+    /// Whether a node runs on this log.
+    pub is_running: bool,
     /// `tail` is the end of the log, and `term` the term of its last entry.
     pub description: Description,
     /// The entries from this position on may be those of a deposed leader.
@@ -64,17 +79,46 @@ pub struct Known {
 /// Where a copy is.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Place {
-    Log { address: String, directory: String },
-    Adapter { name: String, address: String },
+    /// `directory` is the name below `retired` that the log has, or gets when its node retires.
+    Log {
+        name: String,
+        address: String,
+        directory: String,
+    },
+    Adapter {
+        name: String,
+        address: String,
+    },
     Archive,
+    /// A file or a directory on this machine.
+    Given(String),
+}
+
+impl Place {
+    /// The log that the node at this address runs on.
+    pub fn running(address: &str, node: &NodeStatus) -> Place {
+        let directory = format!("{}-{}", node.cluster_id, NodeId(node.node_id));
+        Place::Log { name: node.name.clone(), address: address.to_owned(), directory }
+    }
+
+    /// Whether the operator may mean this copy by `text`.
+    pub fn is_named(&self, text: &str) -> bool {
+        match self {
+            Place::Log { name, address, directory } => [name, address, directory].iter().any(|it| *it == text),
+            Place::Adapter { name, address } => name == text || address == text,
+            Place::Archive => text == "archive",
+            Place::Given(path) => path == text,
+        }
+    }
 }
 
 impl fmt::Display for Place {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Place::Log { address, directory } => write!(f, "the log in retired/{directory} on {address}"),
+            Place::Log { name, address, .. } => write!(f, "the node {name} ({address})"),
             Place::Adapter { name, address } => write!(f, "the adapter {name} ({address})"),
             Place::Archive => f.write_str("the archive"),
+            Place::Given(path) => f.write_str(path),
         }
     }
 }
@@ -82,6 +126,10 @@ impl fmt::Display for Place {
 impl Known {
     pub fn of(it: &Description) -> Known {
         Known { identity: it.identity(), cluster_id: it.cluster_id.clone(), replaces: it.replaces.clone() }
+    }
+
+    fn in_summary(it: &Summary) -> Known {
+        Known { identity: it.journal(), cluster_id: it.cluster_id.clone(), replaces: Vec::new() }
     }
 
     /// Whether this is the other journal, or a replacement of it.
@@ -94,8 +142,7 @@ impl Known {
 
     /// The journal that has this name on a running node.
     pub fn on(node: &NodeStatus, name: &str) -> Option<Known> {
-        let mut journals = node.groups.iter().filter_map(|group| group.journal.as_ref());
-        let it = journals.find(|it| it.name == name && it.stage() == Stage::Published)?;
+        let it = group_on(node, name)?.journal.as_ref()?;
         let key = JournalIdentity::key_of(&node.cluster_id, JournalId(it.id));
         Some(Known {
             identity: JournalIdentity { key, lineage: Lineage(it.lineage), generation: it.generation },
@@ -105,30 +152,83 @@ impl Known {
     }
 }
 
+/// A node's replica of the journal that has this name.
+pub fn group_on<'a>(node: &'a NodeStatus, name: &str) -> Option<&'a GroupStatus> {
+    let has_name =
+        |group: &&GroupStatus| group.journal.iter().any(|it| it.name == name && it.stage() == Stage::Published);
+    node.groups.iter().find(has_name)
+}
+
 impl Survey {
-    /// The adapters that have answered.
-    pub fn summaries(&self) -> impl Iterator<Item = (Place, &Summary)> {
-        self.adapters.iter().filter_map(|(address, answer)| {
-            let summary = answer.as_ref().ok()?;
-            Some((Place::Adapter { name: summary.name.clone(), address: address.clone() }, summary))
-        })
+    /// The nodes that have answered, by address.
+    pub fn answers(&self) -> impl Iterator<Item = (&str, &NodeStatus)> {
+        self.nodes.nodes.iter().filter_map(|(address, it)| Some((address.as_str(), it.as_ref().ok()?)))
     }
 
-    /// The adapters whose states are right, and belong to this journal. They hold only committed entries.
+    /// Whether the nodes belong to members of the program `etcd`.
+    pub fn has_members(&self) -> bool {
+        self.answers().any(|(_, node)| journal_client::Survey::is_etcd_member(&node.name))
+    }
+
+    /// The adapters that have answered, and the given stores and snapshots.
+    pub fn summaries(&self) -> impl Iterator<Item = (Place, &Summary)> {
+        let adapters = self.adapters.iter().filter_map(|(address, answer)| {
+            let summary = answer.as_ref().ok()?;
+            Some((Place::Adapter { name: summary.name.clone(), address: address.clone() }, summary))
+        });
+        self.stores.iter().map(|(place, it)| (place.clone(), it)).chain(adapters)
+    }
+
+    /// Those of them whose states are right, and belong to this journal. They hold only committed entries.
     pub fn witnesses(&self, journal: JournalIdentity) -> impl Iterator<Item = (Place, &Summary)> {
-        self.summaries().filter(move |(_, it)| it.journal() == journal && !it.disagrees)
+        self.summaries()
+            .filter(move |(place, it)| it.journal() == journal && !it.disagrees && !self.apart.contains(place))
+    }
+
+    pub fn logs_of(&self, journal: JournalIdentity) -> impl Iterator<Item = &Log> {
+        self.logs.iter().filter(move |log| log.description.identity() == journal && !self.apart.contains(&log.place))
     }
 
     pub fn archived(&self) -> Option<&Archived> {
         self.archive.as_ref().ok()?.as_ref()
     }
 
-    /// The journals that the adapters and the archive hold.
-    pub fn copies(&self) -> impl Iterator<Item = (Place, Known)> {
-        let known =
-            |it: &Summary| Known { identity: it.journal(), cluster_id: it.cluster_id.clone(), replaces: vec![] };
-        let archived = self.archived().map(|it| (Place::Archive, it.journal.clone()));
-        self.summaries().map(move |(place, it)| (place, known(it))).chain(archived)
+    pub fn archive_of(&self, journal: JournalIdentity) -> Option<&Archived> {
+        self.archived().filter(|it| it.journal.identity == journal && !self.apart.contains(&Place::Archive))
+    }
+
+    /// The logs of running nodes whose journal is closed, but still has the name.
+    pub fn closed(&self) -> impl Iterator<Item = &Log> {
+        self.logs.iter().filter(|log| log.is_running && log.description.closed)
+    }
+
+    /// Whether a node knows that this journal is closed.
+    pub fn is_closed(&self, journal: JournalIdentity) -> bool {
+        self.logs_of(journal).any(|log| log.description.closed && log.committed == log.description.tail)
+    }
+
+    /// Every copy of a journal of this name.
+    pub fn copies(&self, name: &str) -> Vec<(Place, Known)> {
+        let running = self.answers().filter_map(|(at, node)| Some((Place::running(at, node), Known::on(node, name)?)));
+        let mut all: Vec<_> = running.collect();
+        all.extend(self.summaries().map(|(place, it)| (place, Known::in_summary(it))));
+        all.extend(self.archived().map(|it| (Place::Archive, it.journal.clone())));
+        // Retired directories are never deleted, so they may hold a cluster that the operator has given up.
+        let counts = |(place, log): &(Place, Known)| {
+            matches!(place, Place::Given(_))
+                || all.is_empty()
+                || all.iter().any(|(_, it)| it.continues(log) || log.continues(it))
+        };
+        let stopped = self.logs.iter().filter(|log| !log.is_running);
+        let stopped: Vec<_> =
+            stopped.map(|log| (log.place.clone(), Known::of(&log.description))).filter(counts).collect();
+        all.extend(stopped);
+        all
+    }
+
+    /// The silent adapters that the operator has not given up.
+    pub fn missing(&self) -> Vec<(String, String)> {
+        self.silent().into_iter().filter(|(name, address)| !self.nodes.is_gone(name, address)).collect()
     }
 
     /// The name and address of each adapter that has not answered. Adapters count by name, because all of them may

@@ -17,7 +17,7 @@ use etcd_replica::config::Config;
 use etcd_replica::env::Env;
 use journal_client::{Description, Published, ReadJournal};
 
-pub use self::adapters::{read_furthest, read_store};
+pub use self::adapters::{read_adapter, read_store};
 pub use self::members::members_to_keep;
 pub use self::past::Past;
 use crate::archive::moment::{Moment, time};

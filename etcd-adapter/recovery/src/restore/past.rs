@@ -34,7 +34,7 @@ impl Past {
         let (end, running) = opened.await.map_err(|error| match error.downcast_ref() {
             Some(Error::Unavailable(_)) => error.context(
                 "no majority of the source's nodes answers. If they use TLS, pass the --journal-*-file flags. If a \
-                 majority is lost for good, run `etcd-adapter rebuild` (see lost-majority.md)",
+                 majority is lost for good, run `etcd-adapter recover` (see lost-majority.md)",
             ),
             _ => error,
         })?;

@@ -37,7 +37,7 @@ impl Destination {
                 Error::Unavailable(_) => {
                     "no majority of the journal's nodes answers. If the nodes use TLS, pass an administrator's \
                      certificate (--journal-ca-file, --journal-cert-file, --journal-key-file). If a majority is lost \
-                     for good, run `etcd-adapter rebuild`, or start new nodes (see lost-majority.md)"
+                     for good, run `etcd-adapter recover`, or start new nodes (see lost-majority.md)"
                 }
                 Error::Refused(ref refusal) if refusal.reason.is_transient() => {
                     "the nodes are not ready: see `journal status`. New nodes form no cluster while a node runs on an \
@@ -119,7 +119,7 @@ impl Destination {
             generation_above: content.generation_above.max(content.state().generation()),
             now_ms,
         };
-        let filling = self.cluster.admin().begin_filling(new).await;
+        let filling = self.cluster.admin().begin_filling_for(new, &content.replaces).await;
         let filling = filling.with_context(|| format!("cannot create the journal `{name}`"))?;
         if let Err(error) = content.write(filling.journal(), progress).await {
             // A filling that cannot be deleted does no harm: it stays invisible, and the next filling deletes it.

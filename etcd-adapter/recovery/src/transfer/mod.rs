@@ -68,6 +68,7 @@ pub struct Source {
 }
 
 /// The state of a cluster.
+#[derive(Clone)]
 pub struct Content {
     state: State,
     store: Store,
@@ -79,6 +80,8 @@ pub struct Content {
     pub generation_above: u64,
     /// The members that the new journal begins with. There are none, unless the caller adds them.
     pub members: Vec<Member>,
+    /// Other lineages whose adapters are to follow the new journal.
+    pub replaces: Vec<Lineage>,
 }
 
 impl Content {
@@ -92,7 +95,12 @@ impl Content {
     /// The state of a store, which was filled from this journal.
     pub fn of_store(journal: JournalIdentity, store: Store, state: State) -> Content {
         let source = Some(Source { journal, position: state.applied() });
-        Content { state, store, log_end: None, source, generation_above: journal.generation, members: Vec::new() }
+        Content { source, generation_above: journal.generation, ..Content::new(store, state) }
+    }
+
+    fn new(store: Store, state: State) -> Content {
+        let (members, replaces) = (Vec::new(), Vec::new());
+        Content { state, store, log_end: None, source: None, generation_above: 0, members, replaces }
     }
 
     /// Reads an etcd database. If it comes from a member's data directory, also applies the newer entries of that
@@ -123,8 +131,7 @@ impl Content {
             }
             yield_now().await;
         }
-        let (state, members) = (restore.finish()?, Vec::new());
-        let mut content = Content { state, store, log_end: None, source: None, generation_above: 0, members };
+        let mut content = Content::new(store, restore.finish()?);
         if let Some(mut log) = log {
             content.follow(log.by_ref().map(|command| Ok(command?)), done, progress).await?;
             content.log_end = Some(log.log_end());

@@ -36,8 +36,8 @@ const READ_MAX: Duration = Duration::from_secs(10);
 const EPHEMERAL_ENTRY_BYTES: usize = 16 << 20;
 
 /// The command that ends most cases of [`CannotContinue`].
-pub(super) const RESTORE: &str = "restore the furthest copy with `etcd-adapter restore --replace --from SOURCE`; this \
-                                  adapter's store is kept, and may be that copy";
+pub(super) const RESTORE: &str = "run `etcd-adapter recover` (see lost-majority.md); this adapter's store is kept, and \
+                                  may be the furthest copy";
 const IMPORT: &str = "move etcd's data into a journal with `etcd-adapter import`";
 
 /// The adapter cannot continue its cluster on this journal. The text says why, and what ends the trouble.
@@ -132,7 +132,7 @@ impl Finder {
             Past::Nothing | Past::Recorded(_) => return Ok(Ok(found)),
             Past::Etcd => ("the data directory holds etcd's `member`", IMPORT),
             Past::Existing => {
-                ("--initial-cluster-state is `existing`", "restore the cluster with `etcd-adapter restore`")
+                ("--initial-cluster-state is `existing`", "bring the cluster back with `etcd-adapter recover`")
             }
         };
         if !is_unused(&*found.journal).await? {
@@ -173,15 +173,15 @@ impl Finder {
             return match past {
                 Past::Nothing => Step::Waiting(format!(
                     "{missing}: for a new cluster, run `journal create {name} --policy checkpointed`; for one that has \
-                     existed, `etcd-adapter restore`"
+                     existed, `etcd-adapter recover`"
                 )),
                 Past::Recorded(_) => Step::Refused(format!("{missing}, but this adapter has run on one: {RESTORE}")),
                 Past::Etcd => {
                     Step::Refused(format!("{missing}, but the data directory holds etcd's `member`: {IMPORT}"))
                 }
                 Past::Existing => Step::Refused(format!(
-                    "{missing}, but --initial-cluster-state is `existing`: restore the cluster with \
-                     `etcd-adapter restore`"
+                    "{missing}, but --initial-cluster-state is `existing`: bring the cluster back with \
+                     `etcd-adapter recover`"
                 )),
             };
         }
@@ -277,8 +277,8 @@ impl Past {
         }
         if description.closed {
             return Err(CannotContinue(format!(
-                "the journal `{}` is closed, and its replacement is not published yet: if the restore or salvage was \
-                 interrupted, run it again",
+                "the journal `{}` is closed, and its replacement is not published yet: if a restore was interrupted, \
+                 run it again; otherwise run `etcd-adapter recover`",
                 description.name
             )));
         }

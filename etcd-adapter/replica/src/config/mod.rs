@@ -212,7 +212,16 @@ pub fn journal_flags() -> impl Iterator<Item = clap::Arg> {
 impl Journal {
     /// The journal that a subcommand's [`journal_flags`] name. Environment variables count as for an adapter.
     pub fn from_matches(matches: &ArgMatches) -> Result<Journal, LoadError> {
-        let (mut given, _) = flags::collect(matches, &environment());
+        Journal::from_matches_or(matches, BTreeMap::new())
+    }
+
+    /// Like [`Journal::from_matches`], with defaults for the variables that are not set.
+    pub fn from_matches_or(
+        matches: &ArgMatches,
+        mut variables: BTreeMap<String, String>,
+    ) -> Result<Journal, LoadError> {
+        variables.extend(environment());
+        let (mut given, _) = flags::collect(matches, &variables);
         let journal = build_journal(&mut given, "");
         given.finish(journal)
     }

@@ -1,0 +1,83 @@
+//! The copies that the caller has opened: the directories of stopped nodes and adapters, and snapshots.
+
+use std::path::Path;
+
+use anyhow::Context;
+use etcd_replica::boot::{Directory, read_stopped};
+use etcd_replica::env::DataDirectory;
+use etcd_replica::failover::served;
+use etcd_replica::record::Record;
+use etcd_replica::store::Store;
+use etcd_replica::summary::{Summary, known_adapters, reported_ms};
+use etcd_state::mvcc::State;
+use journal_client::RetiredJournal;
+use proto::Position;
+
+use super::survey::Place;
+use crate::transfer::{Content, Source};
+
+/// One more copy, which does not change.
+pub struct Given {
+    pub(super) place: Place,
+    pub(super) held: Held,
+}
+
+pub(super) enum Held {
+    Log(Box<RetiredJournal>),
+    /// The summary names no adapter.
+    State(Box<(Summary, Content)>),
+}
+
+impl Given {
+    /// The journal in the data directory of a stopped node.
+    pub fn log(path: &str, log: RetiredJournal) -> Given {
+        Given { place: Place::Given(path.to_owned()), held: Held::Log(Box::new(log)) }
+    }
+
+    /// The data directory of a stopped adapter, or a store that an adapter has set aside.
+    pub fn stopped_adapter(dir: &Path) -> anyhow::Result<Given> {
+        let (journal, store, state) = read_stopped(dir)?;
+        let record = Directory::below(dir).record()?.context("it has no record")?;
+        let served = served::read(dir).filter(|(key, _)| *key == journal.key).map(|(_, position)| position);
+        Given::store(&dir.display().to_string(), record, (store, state), served)
+    }
+
+    /// `served` is the served position in the store's data directory.
+    pub fn store(
+        path: &str,
+        record: Record,
+        (store, state): (Store, State),
+        served: Option<Position>,
+    ) -> anyhow::Result<Given> {
+        let summary = Summary {
+            cluster_id: record.cluster_id,
+            hash: state.hash(),
+            served: served.map(|it| it.0),
+            disagrees: store.origin()?.is_some_and(|origin| origin.dispute.is_some()),
+            is_forked: record.is_ahead,
+            ..Summary::default()
+        };
+        Given::state(path, summary, Content::of_store(record.identity, store, state))
+    }
+
+    /// A snapshot that an adapter has made. It has no state hash, because it lacks the producers.
+    pub fn snapshot(path: &str, content: Content) -> anyhow::Result<Given> {
+        Given::state(path, Summary::default(), content)
+    }
+
+    fn state(path: &str, summary: Summary, content: Content) -> anyhow::Result<Given> {
+        let Source { journal, position } = content.source.context(
+            "it does not come from an adapter, so it cannot be compared with other copies: use `etcd-adapter restore`",
+        )?;
+        let summary = Summary {
+            key: journal.key,
+            lineage: journal.lineage.0,
+            generation: journal.generation,
+            applied: position.0,
+            known: known_adapters(content.state()),
+            time_ms: reported_ms(content.state()),
+            ..summary
+        };
+        Ok(Given { place: Place::Given(path.to_owned()), held: Held::State(Box::new((summary, content))) })
+    }
+}
