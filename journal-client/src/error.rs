@@ -47,6 +47,9 @@ pub enum Reason {
     Rate,
     /// The journal has ended, because a replacement takes its name. See [`Cluster::latest`](crate::Cluster::latest).
     Closed,
+    /// The journal does not hold the history that this client has read, for example because nodes have returned to old
+    /// images of their disks. What the client has read may be the last copy of acknowledged entries.
+    Forked,
 }
 
 impl Reason {
@@ -118,6 +121,13 @@ pub enum Error {
     /// was read from the journal can be trusted.
     #[error("the journal has lost entries: it ends at position {tail}, but earlier it reached {seen}")]
     Shorter { tail: Position, seen: Position },
+}
+
+impl Error {
+    /// Whether the call was refused with [`Reason::Forked`].
+    pub fn is_fork(&self) -> bool {
+        matches!(self, Error::Refused(refusal) if refusal.reason == Reason::Forked)
+    }
 }
 
 /// Why a tail stream ended.

@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::BoxStream;
-use proto::{JournalId, Lineage, Position};
+use proto::{JournalId, Lineage, Mark, Position};
 use tokio::sync::oneshot;
 
 use crate::checkpoint::{Checkpoint, Registered};
@@ -68,6 +68,12 @@ pub trait ReadJournal: Send + Sync + 'static {
 
     /// The journal that holds the pieces of a checkpoint, for reading.
     fn read_checkpoint(&self, id: JournalId) -> Arc<dyn ReadJournal>;
+
+    /// Declares that the caller has read the journal up to `mark`, for example in an earlier process. The marks of the
+    /// runs that this value delivers are remembered without this call. From then on, appends, tail checks and tail
+    /// streams are refused with [`Reason::Forked`](crate::Reason::Forked) if the journal does not hold that history. The
+    /// default does nothing, which suits a journal that cannot lose entries.
+    fn remember(&self, _mark: Mark) {}
 }
 
 /// One journal, for reading ([`ReadJournal`]) and for writing.
@@ -169,6 +175,8 @@ pub struct Run {
     pub watermark: Position,
     /// The newest Raft term that a node has reported on this stream so far.
     pub term: u64,
+    /// Identifies the history up to the end of this run, or a little further: see [`ReadJournal::remember`].
+    pub mark: Option<Mark>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

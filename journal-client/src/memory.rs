@@ -208,7 +208,7 @@ impl Shared {
             bytes += entry.payload.len();
             entries.push(entry.clone());
         }
-        Ok(Some(Run { from, to, entries, watermark: state.tail, term: state.term }))
+        Ok(Some(Run { from, to, entries, watermark: state.tail, term: state.term, mark: None }))
     }
 }
 

@@ -91,7 +91,7 @@ pub fn never_sent(status: &Status) -> bool {
 }
 
 /// Maps each `Reason` to its wire counterpart. Conversions in both directions use this table.
-const REASONS: [(Reason, wire::Reason); 19] = [
+const REASONS: [(Reason, wire::Reason); 20] = [
     (Reason::Unspecified, wire::Reason::Unspecified),
     (Reason::NotLeader, wire::Reason::NotLeader),
     (Reason::Moved, wire::Reason::Moved),
@@ -111,6 +111,7 @@ const REASONS: [(Reason, wire::Reason); 19] = [
     (Reason::NotReady, wire::Reason::NotReady),
     (Reason::Rate, wire::Reason::Rate),
     (Reason::Closed, wire::Reason::Closed),
+    (Reason::Forked, wire::Reason::Forked),
 ];
 
 impl From<Reason> for wire::Reason {
@@ -137,7 +138,7 @@ fn code_of(reason: Reason) -> Code {
         Reason::StreamEnded => Code::Aborted,
         Reason::NoSuchJournal => Code::NotFound,
         Reason::Forbidden => Code::PermissionDenied,
-        Reason::ChangeUnderWay | Reason::WrongCluster | Reason::Closed => Code::FailedPrecondition,
+        Reason::ChangeUnderWay | Reason::WrongCluster | Reason::Closed | Reason::Forked => Code::FailedPrecondition,
         Reason::Exists => Code::AlreadyExists,
     }
 }

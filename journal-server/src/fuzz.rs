@@ -165,6 +165,7 @@ fn messages() -> Vec<Vec<u8>> {
     let vote = peer::Vote { term: 3, node_id: 1, committed: true };
     let append = peer::AppendEntries {
         notice: None,
+        histories: vec![peer::History { group_id: 9, terms: vec![Default::default()], tail: 5, has_majority: true }],
         group_id: 9,
         vote: Some(vote),
         prev: Some(peer::LogId { term: 2, position: 4 }),
@@ -190,6 +191,7 @@ fn messages() -> Vec<Vec<u8>> {
         watermark: 3,
         term: 1,
         writers: vec!["audit".into()],
+        mark: Some(journal::Mark { position: 2, since: 1, nonce: 7, checksum: 9 }),
     };
     let tail = journal::TailReply { kind: Some(journal::tail_reply::Kind::Run(run)) };
     let refusal = journal::Refusal {

@@ -238,7 +238,7 @@ impl Server {
         until_stop(Box::pin(disk.clone().watch_space(env.clone(), health.check("space"))));
         until_stop(Box::pin(disk.clone().watch_health(health.check("disk"), fatal_error.clone())));
         until_stop(Box::pin(forming.run(health.check("cluster"))));
-        until_stop(Box::pin(retirement.run(node.clone(), dial.clone())));
+        until_stop(Box::pin(retirement.clone().run(node.clone(), dial.clone())));
         until_stop(Box::pin(retired.watch()));
         until_stop(Box::pin(upkeep()));
         if let Some(tls) = front_tls {
@@ -257,6 +257,7 @@ impl Server {
             health,
             repairs,
             node: node.clone(),
+            retirement,
             fatal_error: fatal_error.clone(),
             tasks: tasks.clone(),
             stop: stop.clone(),
@@ -328,6 +329,7 @@ struct Opening {
     health: Health,
     repairs: Arc<Repairs>,
     node: Arc<Node>,
+    retirement: Arc<Retirement>,
     fatal_error: FatalError,
     tasks: TaskTracker,
     stop: CancellationToken,
@@ -340,6 +342,9 @@ impl Opening {
         publish_context: watch::Sender<Option<ServiceContext>>,
     ) {
         let check = self.health.check("groups");
+        if let Some(fork) = self.identity.fork() {
+            return node::forks::keep(&self.retirement, fork, check).await;
+        }
         check.not_ready(Trouble::STARTING, "the journals are not opened yet");
         let cluster = self.identity.in_cluster().await;
         let node = self.identity.node_id();
@@ -405,6 +410,8 @@ impl Opening {
                 }));
                 publish_groups.send_replace(Some(groups.clone()));
                 self.tasks.spawn(node::checkpoints::trim(self.node.clone(), groups.clone(), self.stop.clone()));
+                let forks = node::forks::watch(self.retirement.clone(), groups.clone(), self.health.check("forks"));
+                self.tasks.spawn(self.stop.clone().run_until_cancelled_owned(forks));
                 if !config.replace_after.is_zero() {
                     self.tasks.spawn(node::exchange::run(self.node.clone(), groups.clone()));
                 }

@@ -6,12 +6,14 @@
 //! and the crate `journal-log`) uses bare `u64` for nodes, groups and positions.
 
 pub mod codec;
+mod mark;
 pub mod metric;
 pub mod schema;
 mod status;
 mod trouble;
 mod types;
 
+pub use mark::Mark;
 pub use trouble::Trouble;
 pub use types::{InvalidName, JournalId, JournalName, Lineage, NodeId, Position};
 

@@ -56,6 +56,7 @@ troubles! {
     CERTIFICATE_EXPIRES = "certificate-expires",
     RELOAD_FAILED = "reload-failed",
     UPGRADE_NEEDED = "upgrade-needed",
+    FORKED = "forked",
     BUG = "bug",
     // Troubles of an adapter.
     ADAPTER_DOWN = "adapter-down",

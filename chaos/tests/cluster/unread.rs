@@ -30,6 +30,7 @@ fn requests(journal: &RemoteJournal, count: usize, payload: Bytes) -> impl Strea
     stream::iter((0..=count).map(move |number| wire::AppendRequest {
         journal_id: if number == 0 { journal_id } else { 0 },
         entries: if number == 0 { Vec::new() } else { vec![entry.clone()] },
+        mark: None,
     }))
 }
 

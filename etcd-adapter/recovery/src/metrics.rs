@@ -23,6 +23,7 @@ proto::declare_metrics! {
     Gauge archive_last_checkpoint_timestamp_seconds "When the last archived checkpoint was registered";
     Gauge archive_last_verified_timestamp_seconds "When a trial restore last gave the right state";
     Gauge archive_refuses_journal "1 while the journal does not continue the archived cluster, and is not archived";
+    Gauge archive_forked "1 while the journal has another history than the archive, and is not archived";
     Gauge archive_recovery_blocked "1 while a recovery needs a person; the log has the reason";
     Gauge archive_recovery_loss_timestamp_seconds "When a recovery last lost writes, or may have";
     Counter archive_failures_total "Attempts to archive that failed; the log has the reasons";
@@ -41,6 +42,8 @@ pub struct Metrics {
     pub last_verified: AtomicU64,
     /// 1 or 0.
     pub refuses: AtomicU64,
+    /// 1 or 0.
+    pub forked: AtomicU64,
     /// Why the journal, which does not work, is not being recovered.
     pub recovery_blocked: Mutex<Option<Cause>>,
     /// Like the `last_` fields.
@@ -63,6 +66,7 @@ impl Metrics {
         page.one(archive_last_checkpoint_timestamp_seconds, get(&self.last_checkpoint));
         page.one(archive_last_verified_timestamp_seconds, get(&self.last_verified));
         page.one(archive_refuses_journal, get(&self.refuses));
+        page.one(archive_forked, get(&self.forked));
         page.one(archive_recovery_blocked, u8::from(self.recovery_blocked.lock().is_some_and(Cause::pages)));
         page.one(archive_recovery_loss_timestamp_seconds, get(&self.recovery_loss));
         page.one(archive_failures_total, get(&self.failures));

@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 use journal_client::{Connector, Journal};
 pub use journal_service::env::{Drive, WallClock};
 use parking_lot::Mutex;
-use proto::Position;
+use proto::{Mark, Position};
 use tokio::runtime::{Builder, Runtime};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -82,6 +82,12 @@ pub trait DataDirectory: Send + Sync {
     fn keep_record(&self, _: &Record) -> io::Result<()> {
         Ok(())
     }
+    /// The furthest mark up to which the adapter has applied the journal with this key.
+    fn mark(&self, _journal: u64) -> Option<Mark> {
+        None
+    }
+    /// Records such a mark. A directory on a file system gets it with the served position instead, in the same write.
+    fn keep_mark(&self, _journal: u64, _: Mark) {}
     /// Whether the directory holds the files of an etcd member.
     fn has_etcd_files(&self) -> bool {
         false
@@ -114,6 +120,7 @@ pub struct InMemory {
     new: Mutex<Arc<Memory>>,
     identity: Mutex<Option<Identity>>,
     record: Mutex<Option<Record>>,
+    mark: Mutex<Option<(u64, Mark)>>,
     /// The stores that were set aside, each with its place.
     kept: Mutex<Vec<(String, Arc<InMemory>)>>,
 }
@@ -135,6 +142,7 @@ impl InMemory {
         InMemory {
             identity: Mutex::new(*self.identity.lock()),
             record: Mutex::new(self.record.lock().clone()),
+            mark: Mutex::new(*self.mark.lock()),
             kept: Mutex::new(self.kept.lock().clone()),
             ..InMemory::of(Arc::new(left))
         }
@@ -180,6 +188,16 @@ impl DataDirectory for InMemory {
         Ok(())
     }
 
+    fn mark(&self, journal: u64) -> Option<Mark> {
+        self.mark.lock().filter(|(key, _)| *key == journal).map(|(_, mark)| mark)
+    }
+
+    fn keep_mark(&self, journal: u64, mark: Mark) {
+        if self.mark(journal).is_none_or(|kept| kept.position < mark.position) {
+            *self.mark.lock() = Some((journal, mark));
+        }
+    }
+
     fn set_aside(&self, record: &Record) -> io::Result<String> {
         let store = std::mem::take(&mut *self.store.lock());
         let directory = InMemory { record: Mutex::new(Some(record.clone())), ..InMemory::of(store) };
@@ -201,6 +219,7 @@ impl DataDirectory for InMemory {
     fn clear(&self) -> io::Result<()> {
         *self.identity.lock() = None;
         *self.record.lock() = None;
+        *self.mark.lock() = None;
         self.discard()
     }
 

@@ -145,7 +145,7 @@ impl Replica {
         let ApplyStatus { applied, hash, disagrees, doubtful, .. } = *self.apply_status.lock();
         let forwarded = self.forwarded.as_ref().map_or(Position::NONE, ForwardedPosition::get);
         let (known, time_ms) = self.view.with_state(|state| (known_adapters(state), reported_ms(state)));
-        let Record { cluster_id, identity, is_ahead, .. } = self.record.clone();
+        let Record { cluster_id, identity, .. } = self.record.clone();
         Ok(Summary {
             name: self.config.name.clone(),
             cluster_id,
@@ -157,7 +157,7 @@ impl Replica {
             served: self.served_before.map(|before| before.max(applied).max(forwarded).0),
             has_leader: self.has_leader(),
             disagrees: is_disputed || doubtful && disagrees.is_some(),
-            is_forked: is_ahead,
+            fork: self.record.contradiction(),
             known,
             time_ms,
         })

@@ -21,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::metrics::Metrics;
 use crate::proposal::Proposer;
+use crate::record::Forked;
 
 /// Interval at which an idle adapter asks for the tail, to find out whether it is stale.
 const IDLE_EVERY: Duration = Duration::from_secs(1);
@@ -195,13 +196,13 @@ impl ReadConfirmation {
     }
 
     /// Asks the journal whenever reads wait, and every second otherwise. Ends when `stop` is cancelled. Also ends if
-    /// the journal has become shorter, because then this adapter's state cannot be trusted.
+    /// the journal has forked or has become shorter, because then this adapter's state cannot be trusted.
     pub async fn run(
         self,
         journal: Arc<dyn Journal>,
         metrics: Arc<Metrics>,
         stop: CancellationToken,
-    ) -> Result<(), Shorter> {
+    ) -> anyhow::Result<()> {
         let ended = stop.run_until_cancelled(self.poll_tail(journal, &metrics)).await;
         let mut state = self.shared.state.lock();
         state.stopped = true;
@@ -210,7 +211,7 @@ impl ReadConfirmation {
         ended.map_or(Ok(()), Err)
     }
 
-    async fn poll_tail(&self, journal: Arc<dyn Journal>, metrics: &Metrics) -> Shorter {
+    async fn poll_tail(&self, journal: Arc<dyn Journal>, metrics: &Metrics) -> anyhow::Error {
         loop {
             let _ = timeout(IDLE_EVERY, self.awaited()).await;
             let applied = {
@@ -222,7 +223,7 @@ impl ReadConfirmation {
             match journal.check_tail().await {
                 Ok(answer) => {
                     if answer.tail < applied {
-                        return Shorter { tail: answer.tail, seen: applied };
+                        return Shorter { tail: answer.tail, seen: applied }.into();
                     }
                     let readers = std::mem::take(&mut self.shared.state.lock().requested);
                     let served = readers.len();
@@ -233,7 +234,8 @@ impl ReadConfirmation {
                     }
                 }
                 // The journal client has seen a higher tail before, whether or not this adapter has applied that far.
-                Err(Error::Shorter { tail, seen }) => return Shorter { tail, seen },
+                Err(Error::Shorter { tail, seen }) => return Shorter { tail, seen }.into(),
+                Err(error) if error.is_fork() => return Forked(error.to_string()).into(),
                 Err(error) => {
                     metrics.reads_failed.add(1);
                     tracing::debug!("no answer to CheckTail: {error}");

@@ -4,7 +4,7 @@
 
 use std::io;
 
-use journal_client::{Description, JournalIdentity};
+use journal_client::{Description, Error, JournalIdentity};
 use proto::{JournalId, Lineage};
 use serde::{Deserialize, Serialize};
 
@@ -18,6 +18,28 @@ pub struct Record {
     /// The store holds entries that this journal has lost. The journal may have grown again since then, so positions no
     /// longer tell whether another copy has all that the store holds.
     pub is_ahead: bool,
+    /// How the journal contradicts what this adapter has served. The adapter never runs on this journal again, even if
+    /// the contradiction ends, because clients may have seen both histories.
+    pub fork: Option<Forked>,
+}
+
+/// The journal has another history than this adapter has served. The text says from which position on.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct Forked(pub String);
+
+impl Forked {
+    pub fn of(error: &Error) -> Option<Forked> {
+        error.is_fork().then(|| Forked(error.to_string()))
+    }
+
+    /// The text of the trouble.
+    pub fn advice(&self) -> String {
+        format!(
+            "{self}, and this adapter may hold the only copy of acknowledged writes: do not wipe it, and do not restart \
+             its machine. Run `etcd-adapter recover` (lost-majority.md)"
+        )
+    }
 }
 
 /// The record as JSON, so that an operator can read it.
@@ -30,12 +52,24 @@ struct File {
     lineage: u64,
     generation: u64,
     is_ahead: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    fork: Option<String>,
 }
 
 impl Record {
     pub fn of(description: &Description) -> Record {
         let (name, cluster_id) = (description.name.clone(), description.cluster_id.clone());
-        Record { name, cluster_id, id: description.id, identity: description.identity(), is_ahead: false }
+        Record { name, cluster_id, id: description.id, identity: description.identity(), is_ahead: false, fork: None }
+    }
+
+    pub fn with_fork(self, fork: Forked) -> Record {
+        Record { is_ahead: true, fork: Some(fork), ..self }
+    }
+
+    /// How the journal's history contradicts the store, if it does.
+    pub fn contradiction(&self) -> Option<String> {
+        let fork = self.fork.as_ref().map(|fork| fork.0.as_str());
+        fork.or(self.is_ahead.then_some("it holds entries that the journal lacks")).map(str::to_owned)
     }
 
     /// Whether this is the record of that journal.
@@ -46,13 +80,14 @@ impl Record {
     pub(crate) fn encode(&self) -> io::Result<Vec<u8>> {
         let JournalIdentity { key, lineage: Lineage(lineage), generation } = self.identity;
         let (journal, cluster_id) = (self.name.clone(), self.cluster_id.clone());
-        let file = File { journal, cluster_id, id: self.id.0, key, lineage, generation, is_ahead: self.is_ahead };
+        let fork = self.fork.clone().map(|fork| fork.0);
+        let file = File { journal, cluster_id, id: self.id.0, key, lineage, generation, is_ahead: self.is_ahead, fork };
         Ok(serde_json::to_vec(&file)?)
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> io::Result<Record> {
-        let File { journal, cluster_id, id, key, lineage, generation, is_ahead } = serde_json::from_slice(bytes)?;
+        let File { journal, cluster_id, id, key, lineage, generation, is_ahead, fork } = serde_json::from_slice(bytes)?;
         let identity = JournalIdentity { key, lineage: Lineage(lineage), generation };
-        Ok(Record { name: journal, cluster_id, id: JournalId(id), identity, is_ahead })
+        Ok(Record { name: journal, cluster_id, id: JournalId(id), identity, is_ahead, fork: fork.map(Forked) })
     }
 }

@@ -350,7 +350,7 @@ impl Background {
         {
             let (reads, journal) = (replica.reads.clone(), self.journal.clone());
             let (metrics, stop) = (metrics.clone(), stop.clone());
-            self.tasks.spawn(async move { Ok(reads.run(journal, metrics, stop).await?) });
+            self.tasks.spawn(reads.run(journal, metrics, stop));
         }
         let stop = stop.clone();
         self.tasks.spawn(async move { Ok(proposals.run(stop).await?) });

@@ -29,8 +29,8 @@ pub struct Summary {
     pub has_leader: bool,
     /// Whether the state may be wrong: it differs from that of other adapters, or from their reports in the journal.
     pub disagrees: bool,
-    /// Whether the journal's history contradicts this state.
-    pub is_forked: bool,
+    /// How the journal's history contradicts this state, if it does.
+    pub fork: Option<String>,
     /// See [`known_adapters`].
     pub known: BTreeMap<String, String>,
     /// See [`reported_ms`].

@@ -18,7 +18,7 @@ use etcd_replica::nodes::Nodes;
 use etcd_replica::process::drain::Drain;
 use etcd_replica::process::tasks::Tasks;
 use etcd_replica::proposal::EndReason;
-use etcd_replica::record::Record;
+use etcd_replica::record::{Forked, Record};
 use etcd_replica::{Background, Process, Replica, boot, name};
 use futures::future::BoxFuture;
 use journal_client::{Description, Journal};
@@ -267,14 +267,19 @@ impl Adapter {
     /// Handles a failure. Rebuilding the store cures three failures: the store has diverged from those of the other
     /// adapters, it needs entries that the journal has trimmed, or the journal was replaced. In these cases, stops this
     /// adapter and returns `Ok`. The caller must then start a new `Adapter`, which rebuilds the store. Returns an
-    /// error, which ends the process, after any other failure, or if the diverged store cannot be dropped.
+    /// error, which ends the process, after any other failure, or if the diverged store cannot be dropped. A fork
+    /// returns `Ok`, too: the new `Adapter` keeps the store, and hands it out until the journal is replaced.
     pub async fn replace_store(self, config: &Config, error: anyhow::Error) -> anyhow::Result<()> {
         let (env, journal) = (self.env.clone(), self.background.journal.clone());
-        if error.is::<Replaced>() || error.is::<Shorter>() {
+        if error.is::<Replaced>() || error.is::<Shorter>() || fork_of(&error).is_some() {
             // The store may be the only copy of the last writes.
             let replica = self.shared.replica.clone();
             self.abandon().await;
             replica.flush(env.drive).await;
+            if let Some(fork) = fork_of(&error) {
+                boot::record_fork(config, &env, fork);
+                return Ok(());
+            }
             if error.is::<Shorter>() {
                 return Err(error);
             }
@@ -351,6 +356,13 @@ pub fn is_for_good(error: &anyhow::Error) -> bool {
         || error.is::<name::InUse>()
 }
 
+fn fork_of(error: &anyhow::Error) -> Option<&Forked> {
+    match error.downcast_ref() {
+        Some(Fatal::Forked(fork)) => Some(fork),
+        _ => error.downcast_ref(),
+    }
+}
+
 /// Takes the listeners of this role out of `given`. If there are none, binds `urls`.
 async fn given_or_open(given: &mut OpenListeners, role: Role, urls: &[Url]) -> anyhow::Result<OpenListeners> {
     let taken: OpenListeners = given.extract_if(.., |listener| listener.role == role).collect();
@@ -417,6 +429,11 @@ async fn begin(
             Ok(started) => break (record, started),
             Err(Ok(why)) => refused = Some((tried, why)),
             Err(Err(error)) => {
+                if let Some(fork) = fork_of(&error) {
+                    boot::record_fork(config, env, fork);
+                    refused = Some((tried, CannotContinue(fork.advice())));
+                    continue;
+                }
                 if matches!(error.downcast_ref(), Some(Fatal::Removed)) {
                     boot::leave(config, env, &*journal).await;
                 }
@@ -471,9 +488,12 @@ async fn wait_for_journal(
                 return Ok(found);
             }
         };
-        let is_refused = matches!(step, Step::Refused(_));
+        let is_refused = matches!(step, Step::Refused(_) | Step::Forked(_));
         match &step {
             Step::Refused(why) => log_refusal(progress, why),
+            Step::Forked(_) if !matches!(progress.step(), Step::Forked(_)) => {
+                tracing::error!(trouble = %Trouble::FORKED, "this adapter serves no client: {step}");
+            }
             // The details after the colon change from attempt to attempt, and are not worth a line each.
             Step::Waiting(why) if why.split(':').next() != logged.split(':').next() => {
                 tracing::warn!(trouble = %Trouble::NO_JOURNAL, "waiting for the journal: {why}");

@@ -141,6 +141,10 @@ impl CheckTail {
             Some(near) => self.ask_both(&near).await?,
             None => self.ask_leader().await?,
         };
+        if !self.leader.marks.on_tail(reply.mark) {
+            let error = Error::Unavailable("the tail is of another history than the entries that were read".into());
+            return Err(Failure { error, retry_at_once: false });
+        }
         self.leader.saw_term(reply.term);
         self.leader.saw_tail(Position(reply.tail));
         Ok(Tail { start: Position(reply.start), tail: Position(reply.tail), term: reply.term })
@@ -176,10 +180,12 @@ impl CheckTail {
     }
 
     async fn ask_leader(&self) -> Result<wire::CheckTailReply, Failure> {
-        let request = wire::CheckTailRequest { journal_id: self.leader.id.0, follower_may_answer: false };
+        let (mark, term) = (self.leader.marks.last(), self.leader.newest_term());
+        let request = wire::CheckTailRequest { journal_id: self.leader.id.0, follower_may_answer: false, mark };
         let (address, reply) =
             self.leader.ask_once(&|mut client| async move { client.check_tail(request).await }).await?;
         self.contact.lock().leader_answered = Some(Instant::now());
+        self.leader.confirmed(reply.term, term);
         self.leader.leads(&address, reply.term);
         self.leader.refresh_members_if_due(Some(&address));
         Ok(reply)

@@ -20,6 +20,7 @@ use tokio::sync::watch;
 use tokio::time::{Duration, Instant};
 use tonic::{Response, Status};
 
+use super::marks::Marks;
 use super::nodes::{Backoff, ClusterChannel, Nodes};
 use crate::error::{Error, Reason, Refusal};
 use crate::metrics::Metrics;
@@ -31,10 +32,13 @@ pub(crate) struct Leader {
     pub attempt_timeout: Duration,
     pub leader_timeout: Duration,
     pub metrics: Metrics,
+    pub marks: Marks,
     state: Mutex<State>,
     searching: tokio::sync::Mutex<()>,
     newest_term: watch::Sender<u64>,
     highest_tail: AtomicU64,
+    /// The highest tail in a description. It proves nothing, because the node may hold another history than the majority.
+    described_tail: AtomicU64,
 }
 
 #[derive(Default)]
@@ -73,10 +77,12 @@ impl Leader {
             attempt_timeout,
             leader_timeout,
             metrics,
+            marks: Marks::default(),
             state: Mutex::default(),
             searching: tokio::sync::Mutex::default(),
             newest_term: watch::Sender::new(0),
             highest_tail: AtomicU64::new(0),
+            described_tail: AtomicU64::new(0),
         }
     }
 
@@ -111,6 +117,20 @@ impl Leader {
         state.unready = None;
     }
 
+    /// Records that a majority has confirmed the leader of `term`, after this client had seen `seen_before`. If that term
+    /// is higher, it came from a node with another history, and must not keep this client from the working leader.
+    pub fn confirmed(&self, term: u64, seen_before: u64) {
+        if term < seen_before {
+            self.newest_term.send_if_modified(|newest| {
+                let is_unchanged = *newest == seen_before;
+                if is_unchanged {
+                    *newest = term;
+                }
+                is_unchanged
+            });
+        }
+    }
+
     pub fn newest_term(&self) -> u64 {
         *self.newest_term.borrow()
     }
@@ -128,6 +148,11 @@ impl Leader {
 
     pub fn highest_tail(&self) -> Position {
         Position(self.highest_tail.load(Ordering::Relaxed))
+    }
+
+    /// The highest tail that any node has reported.
+    pub fn reported_tail(&self) -> Position {
+        self.highest_tail().max(Position(self.described_tail.load(Ordering::Relaxed)))
     }
 
     /// Asks `serving`, the node that serves the caller's stream, for the member list, at most once per
@@ -284,7 +309,7 @@ impl Leader {
         let mut client = self.nodes.writing(address)?;
         let reply = self.attempt(client.describe(wire::DescribeRequest { which })).await?;
         self.nodes.check_cluster(&reply.cluster_id)?;
-        self.saw_tail(Position(reply.tail));
+        self.described_tail.fetch_max(reply.tail, Ordering::Relaxed);
         // Recording a newer term makes the client leave the current leader. So record the term only if it has a leader,
         // because a term without one may belong to a candidate that is never elected.
         if reply.leader.is_some() {

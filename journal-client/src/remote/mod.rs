@@ -11,6 +11,7 @@ mod describe;
 mod filling;
 mod latest;
 mod leader;
+mod marks;
 mod near;
 mod nodes;
 mod queue;
@@ -26,7 +27,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use proto::journal as wire;
 use proto::journal::describe_request::Which;
-use proto::{JournalId, JournalName, Position};
+use proto::{JournalId, JournalName, Mark, Position};
 
 use admin::journal_info;
 pub use admin::{Admin, Change, JournalInfo, NewJournal, NodeStatus, RecordedChange, Stage};
@@ -234,6 +235,10 @@ impl ReadJournal for RemoteJournal {
 
     fn read_checkpoint(&self, id: JournalId) -> Arc<dyn ReadJournal> {
         self.checkpoint(id)
+    }
+
+    fn remember(&self, mark: Mark) {
+        self.leader.marks.remember(mark);
     }
 }
 

@@ -146,7 +146,7 @@ fn unseen(reader: &mut RunReader, mut run: Run) -> Option<Run> {
 fn runs_of(leader: Arc<Leader>, address: String, from: Position, pause: Duration) -> BoxStream<'static, Run> {
     let open = async move {
         sleep(pause).await;
-        let request = wire::TailRequest { journal_id: leader.id.0, from: from.0 };
+        let request = wire::TailRequest { journal_id: leader.id.0, from: from.0, mark: leader.marks.last() };
         let replies = leader.attempt(leader.nodes.reading(&address).ok()?.tail(request)).await.ok()?;
         leader.metrics.tails.increment(1);
         Some(replies.scan(RunReader::new(from), move |reader, reply| {
@@ -157,6 +157,7 @@ fn runs_of(leader: Arc<Leader>, address: String, from: Position, pause: Duration
                 Ok(Some(Kind::Run(run))) => reader.take(run).inspect_err(report).ok(),
                 _ => None,
             };
+            let run = run.filter(|run| leader.marks.on_run(run.mark.map(Into::into)));
             std::future::ready(run.inspect(|run| {
                 leader.saw_term(run.term);
                 leader.saw_tail(run.watermark);
@@ -238,7 +239,8 @@ async fn round_trip(leader: &Leader, address: &str) -> Option<Duration> {
 
 /// Asks a node for the linearizable tail, whether or not it leads.
 pub(super) async fn check_tail(leader: &Leader, address: &str) -> Result<wire::CheckTailReply, Error> {
-    let request = wire::CheckTailRequest { journal_id: leader.id.0, follower_may_answer: true };
+    let request =
+        wire::CheckTailRequest { journal_id: leader.id.0, follower_may_answer: true, mark: leader.marks.last() };
     leader.attempt(leader.nodes.writing(address)?.check_tail(request)).await
 }
 
@@ -249,7 +251,7 @@ mod tests {
 
     fn run(from: u64, to: u64) -> Run {
         let entries = (from..to).map(|at| TailEntry { position: Position(at), ..TailEntry::default() }).collect();
-        Run { from: Position(from), to: Position(to), entries, watermark: Position(to), term: 1 }
+        Run { from: Position(from), to: Position(to), entries, watermark: Position(to), term: 1, mark: None }
     }
 
     #[test]

@@ -556,7 +556,7 @@ impl State {
         if !entries.is_empty() {
             self.messages.push_back(entries.len());
             // The id is 0 here, because `Requests` has already named the journal in the stream's first message.
-            return Poll::Ready(Some(wire::AppendRequest { journal_id: 0, entries }));
+            return Poll::Ready(Some(wire::AppendRequest { journal_id: 0, entries, mark: None }));
         }
         if self.closed && self.phase != Phase::Idle && self.waiting.is_empty() {
             return Poll::Ready(None);
@@ -639,11 +639,12 @@ pub(super) struct Requests {
     queue: Arc<Queue>,
     stream: u64,
     named: bool,
+    mark: Option<wire::Mark>,
 }
 
 impl Requests {
-    pub fn new(queue: Arc<Queue>, stream: u64) -> Self {
-        Requests { queue, stream, named: false }
+    pub fn new(queue: Arc<Queue>, stream: u64, mark: Option<wire::Mark>) -> Self {
+        Requests { queue, stream, named: false, mark }
     }
 }
 
@@ -654,7 +655,7 @@ impl futures::Stream for Requests {
         if !self.named {
             self.named = true;
             let journal_id = self.queue.journal.0;
-            return Poll::Ready(Some(wire::AppendRequest { journal_id, entries: Vec::new() }));
+            return Poll::Ready(Some(wire::AppendRequest { journal_id, entries: Vec::new(), mark: self.mark }));
         }
         self.queue.poll_take(self.stream, cx)
     }

@@ -25,7 +25,7 @@ impl From<Run> for wire::TailRun {
         };
         let entries = run.entries.into_iter().map(entry).collect();
         let (from, to, watermark) = (run.from.0, run.to.0, run.watermark.0);
-        wire::TailRun { from, to, entries, watermark, term: run.term, writers }
+        wire::TailRun { from, to, entries, watermark, term: run.term, writers, mark: run.mark.map(Into::into) }
     }
 }
 
@@ -79,7 +79,8 @@ impl RunReader {
         self.next = Position(run.to);
         self.watermark = self.watermark.max(Position(run.watermark)).max(self.tail_lower_bound(&entries));
         self.term = self.term.max(run.term);
-        Ok(Run { from: Position(run.from), to: self.next, entries, watermark: self.watermark, term: self.term })
+        let (from, mark) = (Position(run.from), run.mark.map(Into::into));
+        Ok(Run { from, to: self.next, entries, watermark: self.watermark, term: self.term, mark })
     }
 
     /// What the run just accepted proves about the tail. If the run has entries, the tail is at least the run's end
@@ -119,7 +120,7 @@ mod tests {
                     next += 1;
                 }
                 let watermark = next + u64::from(ahead % 3);
-                runs.push(wire::TailRun { from, to: next, entries, watermark, term: 3, writers: vec![] });
+                runs.push(wire::TailRun { from, to: next, entries, watermark, term: 3, ..Default::default() });
             }
             runs
         })

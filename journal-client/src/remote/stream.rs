@@ -48,7 +48,7 @@ pub(super) async fn open(queue: &Arc<Queue>, leader: &Arc<Leader>) -> Result<App
     };
     let stream = queue.begin();
     let _begun = OpeningGuard(queue);
-    let requests = Requests::new(queue.clone(), stream);
+    let requests = Requests::new(queue.clone(), stream, leader.marks.last());
     let opening = async {
         let mut client = leader.nodes.writing(&address)?;
         let status = |status| error_of_status(&status);

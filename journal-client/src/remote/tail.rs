@@ -143,7 +143,6 @@ impl RemoteTail {
             };
             match source.next(&self.leader, &mut self.reader, &mut self.stall_timeout).await {
                 Event::Run(run) => {
-                    self.leader.saw_term(run.term);
                     self.leader.saw_tail(run.watermark);
                     self.leader.refresh_members_if_due(Some(&source.address));
                     self.backoff.reset();
@@ -226,7 +225,11 @@ impl RemoteTail {
     }
 
     async fn open(&mut self, address: &str) -> Result<Streaming<wire::TailReply>, Error> {
-        let request = wire::TailRequest { journal_id: self.leader.id.0, from: self.reader.next.0 };
+        let request = wire::TailRequest {
+            journal_id: self.leader.id.0,
+            from: self.reader.next.0,
+            mark: self.leader.marks.last(),
+        };
         let mut client = self.leader.nodes.reading(address)?;
         self.leader.attempt(client.tail(request)).await
     }
@@ -286,7 +289,7 @@ impl Source {
                     self.last_reply = Instant::now();
                     self.tail_at_last_timeout = Position::NONE;
                     self.left = None;
-                    return self.on_reply(reply, reader);
+                    return self.on_reply(reply, leader, reader);
                 }
                 Some(address) = found => {
                     let has_just_failed = self.left.as_ref() == Some(&address);
@@ -307,7 +310,7 @@ impl Source {
                         let why = format!("no reply at position {}, although the tail is higher", reader.next);
                         return Event::Lost(why);
                     }
-                    self.tail_at_last_timeout = leader.highest_tail();
+                    self.tail_at_last_timeout = leader.reported_tail();
                     self.last_reply = Instant::now();
                     leader.refresh_members_if_due(None);
                 }
@@ -315,7 +318,12 @@ impl Source {
         }
     }
 
-    fn on_reply(&mut self, reply: Result<Option<wire::TailReply>, tonic::Status>, reader: &mut RunReader) -> Event {
+    fn on_reply(
+        &mut self,
+        reply: Result<Option<wire::TailReply>, tonic::Status>,
+        leader: &Leader,
+        reader: &mut RunReader,
+    ) -> Event {
         let reply = match reply {
             Ok(Some(reply)) => reply,
             Ok(None) => return Event::Lost("the node ended the stream".into()),
@@ -327,10 +335,20 @@ impl Source {
             }
         };
         match reply.kind {
-            Some(Kind::Run(run)) => match reader.take(run) {
-                Ok(run) => Event::Run(run),
-                Err(broken) => Event::Broken(broken),
-            },
+            Some(Kind::Run(run)) => {
+                let (before, term, mark) = (reader.clone(), run.term, run.mark);
+                match reader.take(run) {
+                    Ok(run) if leader.marks.on_run(mark) => {
+                        leader.saw_term(term);
+                        Event::Run(run)
+                    }
+                    Ok(_) => {
+                        *reader = before;
+                        Event::Lost("the node has another history".into())
+                    }
+                    Err(broken) => Event::Broken(broken),
+                }
+            }
             Some(Kind::Gap(gap)) if gap.start > reader.next.0 => {
                 Event::End(TailError::Gap { start: Position(gap.start) })
             }

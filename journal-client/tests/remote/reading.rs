@@ -107,7 +107,7 @@ async fn invalid_runs_break_the_tail() {
         crc: crc32fast::hash(b"x"),
         ..Default::default()
     };
-    let run = |from, to, entries| wire::TailRun { from, to, entries, watermark: to, term: 1, writers: vec![] };
+    let run = |from, to, entries| wire::TailRun { from, to, entries, watermark: to, term: 1, ..Default::default() };
     let flipped = wire::TailEntry { crc: 7, ..good(2) };
     let cases = [
         ("a hole", run(3, 4, vec![good(3)]), 2),
@@ -218,7 +218,7 @@ async fn one_node_with_invalid_runs_does_not_break_the_tail() {
     let world = World::new(3);
     fill(&world, 2).await;
     let flipped = wire::TailEntry { position: 2, payload: Bytes::from_static(b"x"), crc: 7, ..Default::default() };
-    let run = wire::TailRun { from: 2, to: 3, entries: vec![flipped], watermark: 3, term: 1, writers: vec![] };
+    let run = wire::TailRun { from: 2, to: 3, entries: vec![flipped], watermark: 3, term: 1, ..Default::default() };
     let reply = wire::TailReply { kind: Some(Kind::Run(run)) };
     // After node 0's invalid run, the reader tries node 1, which is down, and then node 0 again. So node 0 sends the
     // invalid run twice, which must not count as two nodes sending one.

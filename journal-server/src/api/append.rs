@@ -229,7 +229,7 @@ mod tests {
         charges.add(client.try_charge(1000).unwrap());
         let payload = Bytes::from_static(b"x");
         let entry = wire::Entry { crc: crc32fast::hash(&payload), payload, urgent: false, origin: None };
-        let first = wire::AppendRequest { journal_id: 1, entries: vec![entry] };
+        let first = wire::AppendRequest { journal_id: 1, entries: vec![entry], mark: None };
         let decoder = BoundedCodec::<wire::AppendReply, wire::AppendRequest>::default().decoder();
         let no_more = Streaming::new_request(decoder, Empty::<Bytes>::new(), None, None);
         let permission = Rules::open(None).permit(&Caller::Anonymous, Action::Append, "a").unwrap();
@@ -254,14 +254,14 @@ mod tests {
         let (shared, group) = test_group::open().await;
         let payload = Bytes::from_static(b"x");
         let entry = wire::Entry { crc: crc32fast::hash(&payload), payload, urgent: false, origin: None };
-        let message = wire::AppendRequest { journal_id: 0, entries: vec![entry; ENTRIES] }.encode_to_vec();
+        let message = wire::AppendRequest { journal_id: 0, entries: vec![entry; ENTRIES], mark: None }.encode_to_vec();
         let mut body = vec![0u8];
         body.extend((message.len() as u32).to_be_bytes());
         body.extend(message);
         let decoder = BoundedCodec::<wire::AppendReply, wire::AppendRequest>::default().decoder();
         let requests = Streaming::new_request(decoder, Full::new(Bytes::from(body)), None, None);
         let permission = Rules::open(None).permit(&Caller::Anonymous, Action::Append, "a").unwrap();
-        let first = wire::AppendRequest { journal_id: 1, entries: Vec::new() };
+        let first = wire::AppendRequest { journal_id: 1, entries: Vec::new(), mark: None };
         let replies = serve(&group, permission, Arc::default(), false, Charges::default(), first, requests).unwrap();
         let mut replies = std::pin::pin!(replies);
 

@@ -158,7 +158,7 @@ impl Directory {
         let to = entries.last().map_or(from, |last| last.id.position + 1);
         entries.retain(is_client_entry);
         let term = log.last().map_or(0, |last| last.term);
-        let run = run_out(Run { from, to, entries, watermark: end, term });
+        let run = run_out(Run { from, to, entries, watermark: end, term, mark: None });
         Ok(wire::TailReply { kind: Some(tail_reply::Kind::Run(run)) })
     }
 }

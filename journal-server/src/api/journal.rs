@@ -40,6 +40,9 @@ impl journal_server::Journal for JournalService {
             return Err(Refusal::new(Reason::Invalid, message).into());
         }
         let (group, permission) = self.0.open()?.group_for_stream(&extensions, Action::Append, id)?;
+        if let Some(mark) = first.mark {
+            group.find_mark(mark.into(), false).await?;
+        }
         let charges = extensions.get::<Charges>().cloned().unwrap_or_default();
         let (writer, may_copy) = (caller(&extensions).writer(), self.0.open()?.may_copy(caller(&extensions), id));
         let replies = append::serve(&group, permission, writer, may_copy, charges, first, requests)?;
@@ -54,7 +57,7 @@ impl journal_server::Journal for JournalService {
         let charges = Charges::default();
         let reading = Reading {
             reader: context.readers.begin(request.journal_id, name, request.from),
-            cursor: group.tail(request.from),
+            cursor: group.tail(request.from).after(request.mark.map(Into::into)),
             permission,
             context: self.0.clone(),
             client: extensions.get().cloned(),
@@ -77,9 +80,12 @@ impl journal_server::Journal for JournalService {
         } else {
             self.0.open()?.group(&extensions, Action::Read, request.journal_id)?
         };
-        let ConfirmedTail { start, tail, term } =
+        let confirmed @ ConfirmedTail { start, tail, term } =
             if request.follower_may_answer { group.check_tail_anywhere().await? } else { group.check_tail().await? };
-        Ok(Response::new(wire::CheckTailReply { tail, start, term }))
+        if let Some(mark) = request.mark {
+            group.check_mark(mark.into(), confirmed)?;
+        }
+        Ok(Response::new(wire::CheckTailReply { tail, start, term, mark: group.mark_of(confirmed).map(Into::into) }))
     }
 
     async fn trim(&self, request: Request<wire::TrimRequest>) -> Result<Response<wire::TrimReply>, Status> {
@@ -195,6 +201,7 @@ fn tail(reading: Reading) -> impl Stream<Item = Result<wire::TailReply, Status>>
             Err(TailEnd::Behind { holds_from }) => tail_reply::Kind::Behind(wire::Behind { holds_from }),
             Err(TailEnd::Failed(why)) => return Some((Err(Status::data_loss(why)), None)),
             Err(TailEnd::Closed) => return Some((Err(refusal::closed().into()), None)),
+            Err(TailEnd::Refused(refusal)) => return Some((Err(refusal.into()), None)),
             Err(TailEnd::Stopped) => return Some((Err(refusal::shutting_down().into()), None)),
         };
         Some((Ok(reply(kind)), None))
@@ -250,6 +257,7 @@ pub(super) fn run_out(run: Run) -> wire::TailRun {
         writers: writers_out(&writers),
         watermark: run.watermark,
         term: run.term,
+        mark: run.mark.map(Into::into),
     }
 }
 

@@ -153,6 +153,7 @@ impl PeerService {
             Ok(group) => Ok(group.replica().clone()),
             Err(refusal) => Err(refusal.to_string()),
         };
+        let forks = context.groups.shared().peers.forks();
         Ok(match kind {
             control_request::Kind::Heartbeat(request) => {
                 control_reply::Kind::Heartbeat(replica(request.group_id)?.heartbeat(request).await?)
@@ -172,6 +173,15 @@ impl PeerService {
             }
             control_request::Kind::Transfer(request) => {
                 control_reply::Kind::Transfer(replica(request.group_id)?.transfer(request).await?)
+            }
+            // The term of this node says nothing about a leader of another history.
+            control_request::Kind::Confirm(_) | control_request::Kind::LeaderTail(_) if forks.has_met(from.0) => {
+                return Err("the two nodes have different histories".to_owned());
+            }
+            control_request::Kind::Compare(request) => {
+                forks.compare(from.0, &request.histories);
+                let you_are_quarantined = self.node.answer(from, &context.groups).you_are_quarantined;
+                control_reply::Kind::Compare(wire::Comparison { histories: forks.all(), you_are_quarantined })
             }
             control_request::Kind::Confirm(request) => {
                 control_reply::Kind::Confirm(replica(request.group_id)?.confirm())

@@ -49,8 +49,10 @@ impl RetirementService {
         name: String,
         work: impl FnOnce(&mut Directory) -> Result<T, Status> + Send + 'static,
     ) -> Result<T, Status> {
-        if self.retirement.directory_name().is_none_or(|own| own != name) {
-            return self.logs.with(name, work).await;
+        let is_own = self.retirement.directory_name().is_some_and(|own| own == name);
+        // A forked node has opened no log, so its data is read like a retired directory.
+        if !is_own || self.retirement.is_forked() {
+            return self.logs.with(name, is_own, work).await;
         }
         let groups = self.retirement.groups().ok_or_else(|| Refusal::new(Reason::Invalid, "its logs are not open"))?;
         self.logs.env.blocking(move || work(&mut Directory::running(groups))).await
@@ -147,19 +149,21 @@ impl RetiredLogs {
     async fn with<T: Send + 'static>(
         &self,
         name: String,
+        is_own: bool,
         work: impl FnOnce(&mut Directory) -> Result<T, Status> + Send + 'static,
     ) -> Result<T, Status> {
         // This also keeps a name such as `..` from reaching the logs of the running node.
-        if !self.listed().iter().any(|directory| directory.name == name) {
+        if !is_own && !self.listed().iter().any(|directory| directory.name == name) {
             return Err(Refusal::new(Reason::Invalid, "this node has no retired directory of that name").into());
         }
-        let (env, path) = (self.env.clone(), retired::path(&self.data_dir, &name));
+        let path = if is_own { self.data_dir.clone() } else { retired::path(&self.data_dir, &name) };
+        // This process holds the lock on its own directory already.
+        let (fs, locks) = (self.env.fs.clone(), self.env.drive == Drive::Threads && !is_own);
         let mut open = self.open.clone().lock_owned().await;
         let work = move || {
             let (directory, used) = match open.entry(name) {
                 Entry::Occupied(entry) => entry.into_mut(),
-                Entry::Vacant(entry) => entry
-                    .insert((Directory::stopped(env.fs.clone(), &path, env.drive == Drive::Threads)?, Instant::now())),
+                Entry::Vacant(entry) => entry.insert((Directory::stopped(fs, &path, locks)?, Instant::now())),
             };
             let result = work(directory);
             *used = Instant::now();

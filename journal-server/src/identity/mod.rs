@@ -6,6 +6,7 @@
 //! [`forming`] decides how a cluster is formed, `crate::node::forming` sends the messages for that, and [`handshake`]
 //! is the metadata of every call between nodes. [`retired`] sets the data of a lost cluster aside.
 
+pub mod fork;
 pub mod forming;
 pub mod handshake;
 mod node_file;
@@ -113,6 +114,7 @@ struct Inner {
     /// Held while the file is written, so that changes are made one after the other.
     writing: Arc<Mutex<()>>,
     file: watch::Sender<NodeFile>,
+    fork: Option<proto::journal::Fork>,
 }
 
 impl Identity {
@@ -127,6 +129,8 @@ impl Identity {
                 if holds(&env, &groups, |_| true).map_err(unusable(&groups))? {
                     return Err(IdentityError::NoNodeFile { dir: dir.to_owned() });
                 }
+                // The mark of a fork concerns data that is not here any more.
+                let _ = env.fs.unlink(&dir.join(fork::FILE));
                 let file = NodeFile::new(draw_node_id(&env));
                 file.store(&*env.fs, &path).map_err(unusable(&path))?;
                 file
@@ -143,6 +147,7 @@ impl Identity {
             }
         }
         Ok(Identity(Arc::new(Inner {
+            fork: fork::load(&*env.fs, dir).map_err(unusable(&dir.join(fork::FILE)))?,
             env,
             dir: dir.to_owned(),
             node_id: file.node_id,

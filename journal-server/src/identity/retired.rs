@@ -1,4 +1,4 @@
-//! Retired directories: the data that a node has set aside, because its cluster lost its majority or was superseded.
+//! Retired directories: the data that a node has set aside. `node/retirement.rs` lists the reasons.
 //!
 //! `retired/<cluster id>-<node id>` is a whole data directory, so `journal verify` and `journal salvage` read it, and
 //! nothing here deletes it. The name has the node id, because a node may join a cluster that has recovered, and retire
@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use journal_log::disk::Fs;
 use proto::{JournalId, NodeId, journal as wire};
 
-use super::{ClusterId, Identity, IdentityError, NodeFile, NodeFileError, draw_node_id};
+use super::{ClusterId, Identity, IdentityError, NodeFile, NodeFileError, draw_node_id, fork};
 use crate::process::env::Env;
 
 /// The retired directory of this name in the data directory `dir`.
@@ -59,10 +59,12 @@ pub(super) fn finish(env: &Env, dir: &Path, file: NodeFile) -> Result<NodeFile, 
     let steps = || {
         // A process that was killed in step 1 may not have synced its copy of the node file.
         fs.sync_dir(&to)?;
-        match fs.rename(&dir.join("groups"), &to.join("groups")) {
-            // An earlier start has moved the logs, or the node never had any.
-            Err(error) if error.kind() == ErrorKind::NotFound => {}
-            moved => moved?,
+        for name in ["groups", fork::FILE] {
+            match fs.rename(&dir.join(name), &to.join(name)) {
+                // An earlier start has moved it, or the node never had it.
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                moved => moved?,
+            }
         }
         fs.sync_dir(&to)?;
         fs.sync_dir(dir)?;

@@ -9,6 +9,7 @@ mod closing;
 mod engine;
 mod intake;
 pub(crate) mod leadership;
+mod marks;
 pub mod repair;
 mod shared;
 pub(crate) mod successor;
@@ -164,6 +165,7 @@ impl Group {
         shared.tasks.spawn(hole_filler.clone().run(stop));
         let replica = Arc::new(Replica::start(parts).await?);
         hole_filler.set_replica(replica.clone());
+        shared.peers.forks().add(&replica);
         if is_founder
             && !begins_later
             && let Err(error) = replica.initialize(voters).await

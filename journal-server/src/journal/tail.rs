@@ -3,11 +3,14 @@
 
 use std::sync::Arc;
 
+use proto::Mark;
 use tokio::sync::watch;
 
 use super::Group;
 use super::closing::is_closing;
 use crate::raft::progress::Progress;
+use crate::raft::terms::checksum;
+use crate::refusal::Refusal;
 use journal_log::{Kind, LogEntry};
 
 /// The positions `[from, to)` of a journal, with all client entries among them. Positions that hold Raft's own entries
@@ -19,6 +22,7 @@ pub struct Run {
     pub entries: Vec<LogEntry>,
     pub watermark: u64,
     pub term: u64,
+    pub mark: Option<Mark>,
 }
 
 /// Why a tail stream ends.
@@ -38,12 +42,16 @@ pub enum TailEnd {
     Stopped,
     /// The journal is closed, and the reader has all its entries.
     Closed,
+    /// This node does not hold the history that the reader has read.
+    Refused(Refusal),
 }
 
 pub struct TailCursor {
     group: Arc<Group>,
     progress: watch::Receiver<Progress>,
     next: u64,
+    /// The reader's mark, until it is found in this node's history.
+    mark: Option<Mark>,
     _reader: Arc<()>,
 }
 
@@ -53,14 +61,25 @@ impl Group {
             group: self.clone(),
             progress: self.progress.watch(),
             next: from,
+            mark: None,
             _reader: self.replica.add_reader(),
         }
     }
 }
 
 impl TailCursor {
+    /// Makes the cursor deliver nothing unless this node holds the history of `mark`.
+    pub fn after(self, mark: Option<Mark>) -> TailCursor {
+        TailCursor { mark, ..self }
+    }
+
     /// Returns the next run as soon as there is one.
     pub async fn next(&mut self) -> Result<Run, TailEnd> {
+        // Compare before reporting a gap, because a reader answers a gap by dropping what it has read.
+        if let Some(mark) = self.mark {
+            self.group.find_mark(mark, true).await.map_err(TailEnd::Refused)?;
+            self.mark = None;
+        }
         loop {
             let progress = *self.progress.borrow_and_update();
             let holds_from = self.group.replica.log().purged().map_or(1, |purged| purged.position + 1);
@@ -113,17 +132,22 @@ impl TailCursor {
         let (from, max_bytes) = (self.next, self.group.shared.limits.tail_run_bytes);
         let log = self.group.replica.log();
         let offload = self.group.shared.offload();
-        let read = crate::raft::reading::read(log, offload, from, progress.end(), max_bytes).await?;
+        // A run ends with its term, so that the marks of a stream cover every position.
+        let terms = &self.group.progress.terms;
+        let end = progress.end().min(terms.next_after(from).unwrap_or(u64::MAX));
+        let read = crate::raft::reading::read(log, offload, from, end, max_bytes).await?;
         let Some(last) = read.last() else {
             return Err(std::io::Error::other(format!("nothing can be read at {from}")));
         };
         // The closing entry may be committed without being applied yet, so `progress` may not show it.
         let closed_at = read.iter().find(|entry| is_closing(entry)).map(|entry| entry.id.position);
         let to = closed_at.unwrap_or(last.id.position + 1);
+        let last = read.iter().rfind(|entry| entry.id.position < to);
+        let mark = last.and_then(|last| Some(Mark { checksum: checksum(last), ..terms.mark(last.id.position)? }));
         let is_entry = |entry: &LogEntry| matches!(entry.kind, Kind::Entry | Kind::Urgent);
         let entries = read.into_iter().filter(is_entry).collect();
         self.next = to;
-        Ok(Run { from, to, entries, watermark: closed_at.unwrap_or(progress.end()), term: progress.tail_term })
+        Ok(Run { from, to, entries, watermark: closed_at.unwrap_or(progress.end()), term: progress.tail_term, mark })
     }
 }
 

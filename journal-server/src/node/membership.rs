@@ -173,7 +173,7 @@ async fn catalogue_tail(groups: &Groups) -> anyhow::Result<Option<u64>> {
     let Some((leader, member)) = system.status().leader else { return Ok(None) };
     let peer = groups.shared().peers.get(leader, &member.address);
     let mut client = JournalClient::new(peer.channel());
-    let request = peer.stamped(CheckTailRequest { journal_id: JournalId::SYSTEM.0, follower_may_answer: false });
+    let request = peer.stamped(CheckTailRequest { journal_id: JournalId::SYSTEM.0, ..Default::default() });
     Ok(Some(client.check_tail(request).await?.into_inner().tail))
 }
 

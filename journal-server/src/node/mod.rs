@@ -5,6 +5,7 @@ pub mod catalogue;
 mod changes;
 pub mod checkpoints;
 pub mod exchange;
+pub mod forks;
 pub mod forming;
 pub(crate) mod gauges;
 mod history;

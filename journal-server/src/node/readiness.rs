@@ -65,7 +65,8 @@ pub fn troubles(is_removed: bool, groups: &Groups) -> BTreeMap<Trouble, String> 
         return only(Trouble::NODE_REMOVED, &refusal::removed().message);
     }
     if groups.shared().peers.quarantined().contains(groups.shared().node()) {
-        return only(Trouble::NODE_QUARANTINED, "this node lost what it had acknowledged, and must be replaced");
+        let own = groups.system().status().nodes.remove(&groups.shared().node()).unwrap_or_default();
+        return only(Trouble::NODE_QUARANTINED, super::forks::advice_when_quarantined(&own.name));
     }
     let members = groups.system().status().nodes;
     if !members.is_empty() && !members.contains_key(&groups.shared().node()) {

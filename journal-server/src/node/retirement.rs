@@ -1,6 +1,7 @@
-//! The node's part in a recovery after a lost majority. A node retires (see [`crate::identity::retired`]) for one of two
+//! The node's part in a recovery after a lost majority. A node retires (see [`crate::identity::retired`]) for one of three
 //! reasons:
 //!
+//! - **It is quarantined or forked**, and [`super::forks`] finds that its data may be set aside.
 //! - **An administrator asks**, and the node's own [`Survey`] shows that the majority is lost. The check does not rely
 //!   on the caller, because a mistaken or slow caller must not end a cluster that works, or that has recovered.
 //! - **Its cluster is superseded.** Probes carry the superseded clusters in both directions, because either side may be
@@ -44,11 +45,11 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 const LEADERS_MAX: usize = 16;
 
 pub struct Retirement {
-    config: Config,
-    identity: Identity,
+    pub(super) config: Config,
+    pub(super) identity: Identity,
     /// A client whose endpoint is this node.
-    admin: Admin,
-    fatal_error: FatalError,
+    pub(super) admin: Admin,
+    pub(super) fatal_error: FatalError,
     groups: watch::Receiver<Option<Arc<Groups>>>,
     /// When this node last saw each node lead: see `SeenLeader` in `journal.proto`.
     leaders: Mutex<BTreeMap<u64, Instant>>,
@@ -72,6 +73,10 @@ impl Retirement {
         self.groups.borrow().clone()
     }
 
+    pub fn is_forked(&self) -> bool {
+        self.identity.fork().is_some()
+    }
+
     pub fn belongs_to(&self, cluster_id: &str) -> bool {
         self.identity.cluster_id().is_some_and(|own| own.to_string() == cluster_id)
     }
@@ -90,6 +95,7 @@ impl Retirement {
         }
         let running = self.groups().and_then(|groups| members(groups.system()));
         status.membership = running.or_else(|| retired::members(&self.identity.file()));
+        status.fork = self.identity.fork().cloned();
         self.note_leaders();
         let seen =
             |(node, at): (&u64, &Instant)| wire::SeenLeader { node_id: *node, ago_ms: at.elapsed().as_millis() as u64 };
@@ -121,6 +127,11 @@ impl Retirement {
     pub async fn on_request(&self, cluster_id: &str, gone: Vec<String>) -> Result<(), Refusal> {
         if Survey::is_etcd_member(&self.config.name) {
             return Err(Refusal::new(Reason::Invalid, "the node of a member of the program `etcd` never retires"));
+        }
+        if self.is_forked() {
+            // The cluster loses nothing, because this node has taken no part in it since the fork.
+            self.retire("an administrator has decided its fork").await;
+            return Ok(());
         }
         let survey = Survey { gone, ..self.admin.survey().await };
         let not_ready = |why: String| Refusal::new(Reason::NotReady, format!("this node does not retire: {why}"));
@@ -170,7 +181,7 @@ impl Retirement {
         }
     }
 
-    async fn retire(&self, why: &'static str) {
+    pub(super) async fn retire(&self, why: &'static str) {
         let (fatal_error, cluster) = (self.fatal_error.clone(), self.identity.cluster_id());
         tracing::warn!(cluster = cluster.map(|id| id.to_string()), why, "retiring from the cluster");
         let end = move |stored: std::io::Result<()>| match stored {

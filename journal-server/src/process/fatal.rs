@@ -44,7 +44,7 @@ pub enum ExitReason {
     HungDisk = 5,
     /// An invariant was violated.
     Bug = 6,
-    /// The node has retired, and must start again.
+    /// The node has retired, or has recorded a fork, and must start again.
     Retired = 7,
 }
 

@@ -1,5 +1,5 @@
-//! Bugs that the simulation plants in the rules of `notices.rs`, to prove that it would find them. No program that is
-//! released calls [`Flaw::plant`].
+//! Bugs that the simulation plants in the rules of `notices.rs` and `terms.rs`, to prove that it would find them. No
+//! program that is released calls [`Flaw::plant`].
 
 use std::cell::Cell;
 
@@ -13,6 +13,8 @@ pub enum Flaw {
     Unsynced,
     /// Entries of earlier terms are announced and delivered.
     EarlierTerm,
+    /// A reader's mark is compared by its position alone.
+    ReadersUncompared,
 }
 
 thread_local! {

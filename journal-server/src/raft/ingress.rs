@@ -15,6 +15,7 @@ use proto::peer::{self, append_entries_reply::Outcome};
 use tokio::time::Instant;
 
 use super::Replica;
+use super::forks::Forks;
 use super::notices::Delivery;
 use super::state_machine::SnapshotData;
 use super::types::{self, Malformed, StoredMembership, TypeConfig, malformed};
@@ -62,14 +63,14 @@ impl Replica {
         // An error that ends the input early is sent as the last reply.
         let (early_end, ended) = tokio::sync::oneshot::channel();
         let (terms, replied_terms) = tokio::sync::mpsc::channel(IN_FLIGHT_MAX);
-        let (group, contact) = (self.group, self.contact.clone());
+        let (group, contact, forks) = (self.group, self.contact.clone(), self.peers.forks().clone());
         let input = stream::unfold((requests, Some(early_end)), move |(mut requests, mut early_end)| {
-            let (admission, terms, contact) = (admission.clone(), terms.clone(), contact.clone());
+            let (admission, terms, contact, forks) = (admission.clone(), terms.clone(), contact.clone(), forks.clone());
             async move {
                 let request = requests.next().await?.ok()?;
                 let outcome = match admission.takes(&request.entries) {
                     Err(space_level) => Outcome::Full(peer::Full { space_level }),
-                    Ok(()) => match request_in(group, request) {
+                    Ok(()) => match request_in(group, &forks, request) {
                         Ok(request) => {
                             contact.note(&request, Instant::now());
                             // Queue the request's term, which its reply must carry. Waiting for space in the channel
@@ -107,7 +108,7 @@ impl Replica {
 
     /// Handles one append request outside a replication stream, such as a heartbeat.
     pub async fn heartbeat(&self, request: peer::AppendEntries) -> Result<peer::AppendEntriesReply, String> {
-        let request = request_in(self.group, request).map_err(|error| error.to_string())?;
+        let request = request_in(self.group, self.peers.forks(), request).map_err(|error| error.to_string())?;
         self.contact.note(&request, Instant::now());
         let term = types::segment_vote(&request.vote).term;
         let (prev, last) = (request.prev_log_id, request.entries.last().map(|entry| entry.log_id));
@@ -145,6 +146,7 @@ impl Replica {
 
     pub async fn snapshot(&self, request: peer::SnapshotRequest) -> Result<peer::SnapshotReply, String> {
         let text = |error: Malformed| error.to_string();
+        compare(self.peers.forks(), request.vote, &request.histories).map_err(text)?;
         let vote = leader_in(request.vote).map_err(text)?;
         let membership = types::membership_in(request.membership.unwrap_or_default()).map_err(text)?;
         let last = request.last.ok_or_else(|| text(malformed("the snapshot's position is missing")))?;
@@ -163,6 +165,7 @@ impl Replica {
 
 impl Replica {
     fn election_in(&self, request: peer::VoteRequest) -> Result<VoteRequest<TypeConfig>, String> {
+        compare(self.peers.forks(), request.vote, &request.histories).map_err(|error| error.to_string())?;
         let request = vote_in(request).map_err(|error| error.to_string())?;
         self.acknowledged.check_election(&request.vote, self.node)?;
         Ok(request)
@@ -211,7 +214,17 @@ impl Replica {
     }
 }
 
-fn request_in(group: u64, request: peer::AppendEntries) -> Result<AppendEntriesRequest<TypeConfig>, Malformed> {
+/// Refuses a message that carries a contradicting history. The vote in the message names its sender.
+fn compare(forks: &Forks, vote: Option<peer::Vote>, histories: &[peer::History]) -> Result<(), Malformed> {
+    forks.check(vote.unwrap_or_default().node_id, histories).map_err(malformed)
+}
+
+fn request_in(
+    group: u64,
+    forks: &Forks,
+    request: peer::AppendEntries,
+) -> Result<AppendEntriesRequest<TypeConfig>, Malformed> {
+    compare(forks, request.vote, &request.histories)?;
     if request.group_id != group {
         return Err(malformed(format!("group {} on the stream of group {group}", request.group_id)));
     }
@@ -484,7 +497,8 @@ mod tests {
         let (replica, _) = follower(&FaultDisk::new(7)).await;
         let ask = async |term, candidate| {
             let vote = peer::Vote { term, node_id: candidate, committed: false };
-            let request = peer::VoteRequest { group_id: 1, vote: Some(vote), last: None, transfer: false };
+            let request =
+                peer::VoteRequest { group_id: 1, vote: Some(vote), last: None, transfer: false, histories: vec![] };
             (replica.pre_vote(request).await.is_ok(), replica.vote(request).await.is_ok())
         };
         assert_eq!(ask(1, 2).await, (true, true));
@@ -532,6 +546,7 @@ mod tests {
             membership: Some(membership.clone()),
             state: state::encode_version(&state, (at, membership)),
             chain: 99,
+            histories: Vec::new(),
         };
         replica.snapshot(request).await.unwrap();
         assert_eq!((replica.log().purged(), replica.log().last()), (Some(cut), Some(cut)));

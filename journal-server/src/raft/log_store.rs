@@ -181,6 +181,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         if let Some(membership) = entries.iter().rfind(|entry| entry.kind == Kind::Membership) {
             self.notices.on_membership(membership.id);
         }
+        self.progress.terms.on_append(&entries);
         let (last, notices) = (entries.last().map(|entry| entry.id), self.notices.clone());
         let done = move |result: io::Result<()>| {
             if let (Ok(()), Some(last)) = (&result, last) {
@@ -194,6 +195,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
         self.log.truncate_after(last.as_ref().map(types::segment_id));
+        // openraft may truncate entries that a notice has committed, just before a snapshot. Their terms stay true.
+        self.progress.terms.truncate(last.map_or(0, |last| last.index() + 1).max(self.progress.get().tail));
         self.check()
     }
 

@@ -11,6 +11,7 @@ pub(crate) mod fake_peer;
 mod feed;
 mod flaw;
 mod follower_tail;
+pub mod forks;
 #[doc(hidden)]
 pub mod fuzz;
 mod ingress;
@@ -26,6 +27,7 @@ pub mod reading;
 mod responder;
 mod runtime;
 mod state_machine;
+pub mod terms;
 mod traps;
 mod types;
 
@@ -168,6 +170,7 @@ impl Replica {
     /// Starts the group from what its log holds.
     pub async fn start(parts: Parts) -> anyhow::Result<Replica> {
         let Parts { group, node, log, progress, offload, peers, genesis, timing, lost } = parts;
+        progress.terms.load(&log, offload).await;
         let machine = StateMachine::recover(log.clone(), progress.clone(), offload, genesis)?;
         let (state, frozen) = (machine.watch(), machine.watch_frozen());
         let is_catalogue = matches!(**state.borrow(), GroupState::Catalogue(_));

@@ -28,6 +28,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::acknowledged::Acknowledged;
 use super::feed::{Feed, PIPELINE, Window, request_out};
+use super::forks::Forks;
 use super::notices::{Announcer, Notices};
 use super::peers::{Peer, Peers};
 use super::runtime::VOTE_TIMEOUT;
@@ -89,6 +90,9 @@ pub struct Link {
     acknowledged: Arc<Acknowledged>,
     notices: Arc<Notices>,
     lost: mpsc::Sender<u64>,
+    forks: Arc<Forks>,
+    /// The last heartbeat has succeeded. So the follower has compared the histories, and has not restarted since.
+    is_compared: bool,
 }
 
 impl Network {
@@ -103,6 +107,8 @@ impl Network {
             acknowledged: self.acknowledged.clone(),
             notices: self.notices.clone(),
             lost: self.lost.clone(),
+            forks: self.peers.forks().clone(),
+            is_compared: false,
         }
     }
 }
@@ -202,6 +208,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
             membership: Some(types::membership_out(membership.membership())),
             state: snapshot.snapshot.version,
             chain: snapshot.snapshot.chain,
+            histories: self.forks.for_entries(self.group),
         };
         let failed = |why: String| StreamingError::Unreachable(Unreachable::from_string(why));
         self.refuse_quarantined().map_err(|error| failed(error.to_string()))?;
@@ -249,19 +256,25 @@ impl Link {
             vote: Some(types::vote_out(&rpc.vote)),
             last: rpc.last_log_id.as_ref().map(types::id_out),
             transfer: rpc.leadership_transfer,
+            histories: self.forks.of(self.group),
         }
     }
 
     /// Sends one append request over the control stream.
     async fn heartbeat(
-        &self,
+        &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         ttl: Duration,
     ) -> Rpc<StreamAppendResult<TypeConfig>> {
         self.refuse_quarantined()?;
-        let request = control_request::Kind::Heartbeat(request_out(self.group, rpc));
+        let histories = if std::mem::take(&mut self.is_compared) { Vec::new() } else { self.forks.of(self.group) };
+        let request =
+            control_request::Kind::Heartbeat(peer::AppendEntries { histories, ..request_out(self.group, rpc) });
         match self.peer().control(request, ttl).await.map_err(unreachable)? {
-            control_reply::Kind::Heartbeat(reply) => self.reply_in(reply),
+            control_reply::Kind::Heartbeat(reply) => {
+                self.is_compared = true;
+                self.reply_in(reply)
+            }
             _ => Err(unreachable("the reply to a heartbeat is of another kind")),
         }
     }
@@ -283,6 +296,11 @@ impl Link {
         let (term, prev) = (types::segment_vote(&first.vote).term, first.prev_log_id.as_ref().map(types::segment_id));
         let announcer = Announcer::new(self.notices.clone(), self.target, term, prev);
         let requests = Feed::new(first, input, window.clone(), announcer.clone()).with_notices(self.group);
+        let (mut forks, group) = (Some(self.forks.clone()), self.group);
+        let requests = requests.map(move |request| match forks.take() {
+            Some(forks) => peer::AppendEntries { histories: forks.for_entries(group), ..request },
+            None => request,
+        });
         // End `requests` explicitly when this replication stream is abandoned, because the connection keeps polling
         // `requests` even if no task awaits the replies. Otherwise `requests` would live for ever, and consume requests
         // that openraft provides for the next replication stream.

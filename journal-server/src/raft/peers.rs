@@ -15,6 +15,7 @@ use proto::peer::{ControlReply, ControlRequest, control_reply, control_request};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 
+use super::forks::Forks;
 use super::quarantine::QuarantinedNodes;
 use crate::identity::ClusterId;
 use crate::identity::handshake::Handshake;
@@ -56,6 +57,7 @@ pub struct Peers {
     sender_identity: SenderIdentity,
     peers: Mutex<BTreeMap<u64, Arc<Peer>>>,
     quarantined: Arc<QuarantinedNodes>,
+    forks: Arc<Forks>,
 }
 
 pub struct Peer {
@@ -82,12 +84,17 @@ impl Peers {
             sender_identity,
             peers: Mutex::new(BTreeMap::new()),
             quarantined: Arc::new(QuarantinedNodes::new(sender_identity.node.0)),
+            forks: Arc::default(),
         }
     }
 
     /// The quarantined nodes, which take no part in elections. This node may be among them.
     pub fn quarantined(&self) -> &Arc<QuarantinedNodes> {
         &self.quarantined
+    }
+
+    pub fn forks(&self) -> &Arc<Forks> {
+        &self.forks
     }
 
     pub fn sender_identity(&self) -> SenderIdentity {

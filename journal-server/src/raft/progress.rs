@@ -5,6 +5,7 @@
 
 use tokio::sync::watch;
 
+use super::terms::Terms;
 use crate::state::GroupState;
 use journal_log::LogId;
 
@@ -33,23 +34,28 @@ impl Progress {
 }
 
 #[derive(Debug)]
-pub struct ProgressTracker(watch::Sender<Progress>);
+pub struct ProgressTracker {
+    watermarks: watch::Sender<Progress>,
+    /// The terms of the log. They cover a position before any watermark passes it.
+    pub terms: Terms,
+}
 
 impl ProgressTracker {
     pub fn new(start: u64) -> Self {
-        ProgressTracker(watch::Sender::new(Progress { tail: start, start, ..Progress::default() }))
+        let watermarks = watch::Sender::new(Progress { tail: start, start, ..Progress::default() });
+        ProgressTracker { watermarks, terms: Terms::default() }
     }
 
     pub fn get(&self) -> Progress {
-        *self.0.borrow()
+        *self.watermarks.borrow()
     }
 
     pub fn watch(&self) -> watch::Receiver<Progress> {
-        self.0.subscribe()
+        self.watermarks.subscribe()
     }
 
     pub fn committed(&self, last: LogId) {
-        self.0.send_if_modified(|progress| {
+        self.watermarks.send_if_modified(|progress| {
             let moved = last.position >= progress.tail;
             if moved {
                 (progress.tail, progress.tail_term) = (last.position + 1, last.term);
@@ -61,7 +67,7 @@ impl ProgressTracker {
     /// Records the applied position and the state there. Wakes readers only if the state or the term has changed,
     /// because readers wait for commits and not for applied entries.
     pub fn applied(&self, last: LogId, state: &GroupState) {
-        self.0.send_if_modified(|progress| {
+        self.watermarks.send_if_modified(|progress| {
             progress.applied = progress.applied.max(last.position + 1);
             let before = *progress;
             progress.applied_term = progress.applied_term.max(last.term);

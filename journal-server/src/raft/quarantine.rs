@@ -16,8 +16,8 @@
 //! the remaining nodes are too few for a majority, committed entries may be lost permanently, and an operator has to
 //! decide.
 //!
-//! **No healthy node stays quarantined.** A node that replaces a quarantined node has a new id, so the quarantine does
-//! not apply to it. But a quarantined node may also be removed, and added again with its old directory and id. The old
+//! **No healthy node stays quarantined.** A quarantined node retires and joins again under a new id (`node/forks.rs`).
+//! The quarantine does not apply to that id. But a quarantined node may also be removed, and added again with its old directory and id. The old
 //! quarantine then no longer counts in any of the three places that knew of it:
 //!
 //! - The catalogue's list of quarantined nodes. One entry takes the removed node off the list, and only later entries
@@ -64,7 +64,7 @@ impl QuarantinedNodes {
         if !self.reported.swap(true, Ordering::Relaxed) {
             tracing::error!(
                 trouble = %Trouble::NODE_QUARANTINED,
-                "a peer reports that this node lost what it had acknowledged: it must be replaced"
+                "a peer reports that this node lost what it had acknowledged: it needs a new id"
             );
         }
     }
@@ -75,7 +75,7 @@ impl QuarantinedNodes {
     }
 
     /// Whether the node was removed from every group, and not added again.
-    pub(super) fn has_left(&self, node: u64) -> bool {
+    pub fn has_left(&self, node: u64) -> bool {
         self.is_in_catalogue(|catalogue| catalogue.removed.contains(&node))
     }
 

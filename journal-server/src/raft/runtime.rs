@@ -1,7 +1,7 @@
 //! openraft's runtime: tokio, with randomness that a simulation can seed, and with sleeps that suit
 //! many groups in one process.
 //!
-//! Election timeouts are the only randomness of Raft. They are drawn from a thread-local generator that is seeded once:
+//! Election timeouts are the only randomness of openraft. They are drawn from a thread-local generator that is seeded once:
 //! from the operating system in production, and from the simulation's seed in a simulation. The simulation runs every
 //! node on one thread, so one seed decides everything.
 
@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use openraft::TokioRuntime;
 use openraft::type_config::async_runtime::AsyncRuntime;
+use rand::TryRngCore;
 use rand10::SeedableRng;
 use rand10::rngs::SmallRng;
 use tokio::time::Instant;
@@ -20,6 +21,7 @@ use tokio::time::Instant;
 use crate::config::TICK;
 
 thread_local! {
+    static IS_SEEDED: Cell<bool> = const { Cell::new(false) };
     static SEED: Cell<Option<u64>> = const { Cell::new(None) };
 }
 
@@ -28,7 +30,15 @@ thread_local! {
 /// processes do.
 pub fn seed_thread(seed: u64) {
     SEED.set(Some(seed));
+    IS_SEEDED.set(true);
     GRID.set(Grid::Off);
+}
+
+/// A random number for the first entry of a term. It comes from the operating system, because a machine that returns to
+/// a snapshot of its memory would repeat the numbers of a generator. A simulation gets it from its seed.
+pub(super) fn nonce() -> u64 {
+    let from_system = if IS_SEEDED.get() { None } else { rand::rngs::OsRng.try_next_u64().ok() };
+    from_system.unwrap_or_else(next_seed)
 }
 
 /// One step of SplitMix64: advances the thread's seed and returns a pseudo-random number.

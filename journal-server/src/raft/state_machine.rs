@@ -62,8 +62,8 @@ pub struct StateMachine {
     /// The applied position on disk: the saved versions include every change up to this entry. Lower than `applied`
     /// while the state after a trim is not saved yet, because a restart must apply that trim again.
     saved: Option<LogId>,
-    /// The position of the last version.
-    version_at: u64,
+    /// The id of the entry at which the last version was saved.
+    version_at: journal_log::LogId,
     membership: StoredMembership,
     state: watch::Sender<Arc<GroupState>>,
     /// Why the state is frozen, if it is.
@@ -101,7 +101,7 @@ impl StateMachine {
         if let Some(applied) = applied {
             progress.applied(applied, &state);
         }
-        let version_at = version.map_or(0, |version| version.at.position);
+        let version_at = version.map_or(journal_log::LogId::new(0, 0), |version| version.at);
         Ok(StateMachine {
             log,
             progress,
@@ -162,10 +162,14 @@ impl StateMachine {
     fn note_applied(&mut self, id: LogId, changed: bool, may_wait: bool) {
         let is_saved = !changed && self.saved == self.applied;
         self.applied = Some(id);
-        let is_due = !may_wait || id.index() >= self.version_at.saturating_add(TRIM_VERSION_DISTANCE);
+        let at = types::segment_id(&id);
+        // The first trim of a term never waits, because it may remove the first entry of a term that no version lists.
+        let is_due = !may_wait
+            || (changed && at.term > self.version_at.term)
+            || at.position >= self.version_at.position.saturating_add(TRIM_VERSION_DISTANCE);
         if !is_saved && is_due {
-            self.log.save_version(Version { at: types::segment_id(&id), bytes: self.version() });
-            self.version_at = id.index();
+            self.log.save_version(Version { at, bytes: self.with_terms(at, &self.version()) });
+            self.version_at = at;
         }
         if is_saved || is_due {
             self.saved = Some(id);
@@ -180,7 +184,12 @@ impl StateMachine {
         encode(&self.state.borrow(), &self.membership)
     }
 
+    fn with_terms(&self, at: journal_log::LogId, version: &Bytes) -> Bytes {
+        state::with_terms(version, self.progress.terms.up_to(at.position))
+    }
+
     fn builder(&self, at: journal_log::LogId, version: Bytes) -> Builder {
+        let version = self.with_terms(at, &version);
         Builder { log: self.log.clone(), offload: self.offload, at, version, current: self.current.clone() }
     }
 
@@ -330,9 +339,13 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let (state, membership) = decode(&snapshot.version)?;
         let version = Version { at: types::segment_id(&at), bytes: snapshot.version.clone() };
         let (done, installed) = oneshot::channel();
+        if self.log.log_id_at(at.index()) != Some(version.at) && self.log.purged() < Some(version.at) {
+            // The snapshot replaces the whole log.
+            self.progress.terms.replace(&state::terms_of(&version.bytes));
+        }
         self.log.install_snapshot(version, snapshot.chain, Box::new(move |result| drop(done.send(result))));
         installed.await.unwrap_or_else(|_| Err(io::Error::other("the segment writer is gone")))?;
-        (self.applied, self.saved, self.version_at) = (Some(at), Some(at), at.index());
+        (self.applied, self.saved, self.version_at) = (Some(at), Some(at), types::segment_id(&at));
         self.membership = membership;
         *self.current.lock() = Some((types::segment_id(&at), snapshot));
         self.progress.committed(types::segment_id(&at));

@@ -13,7 +13,7 @@ use prost::Message;
 use proto::peer;
 
 use super::responder::Responder;
-use super::runtime::Runtime;
+use super::runtime::{Runtime, nonce};
 use crate::state::{Member, Outcome};
 use journal_log::{self, Kind, Stamp, WriterTable};
 
@@ -52,10 +52,10 @@ pub(super) type StoredMembership = alias::StoredMembershipOf<TypeConfig>;
 pub(super) type WriteResult =
     Result<openraft::raft::ClientWriteResponse<TypeConfig>, openraft::errors::ClientWriteError<TypeConfig>>;
 
-/// The payload of an entry that is neither blank nor a membership.
+/// The payload of an entry that is not a membership.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Data {
-    /// [`Kind::Entry`], [`Kind::Urgent`] or [`Kind::Control`].
+    /// Any kind except [`Kind::Membership`].
     pub kind: Kind,
     pub crc: u32,
     pub stamp: Stamp,
@@ -106,7 +106,8 @@ pub(super) fn segment_vote(vote: &Vote) -> journal_log::Vote {
 pub(super) fn log_entry(entry: Entry) -> journal_log::LogEntry {
     let id = segment_id(&entry.log_id);
     match entry.payload {
-        EntryPayload::Blank => journal_log::LogEntry::new(id, Kind::Blank, Bytes::new()),
+        // Only a new leader has such a payload, once: `entry` never returns it. The body is the nonce of its term.
+        EntryPayload::Blank => journal_log::LogEntry::new(id, Kind::Blank, nonce().to_le_bytes().to_vec()),
         EntryPayload::Normal(Data { kind, crc, stamp, body }) => journal_log::LogEntry { id, kind, crc, stamp, body },
         EntryPayload::Membership(membership) => {
             journal_log::LogEntry::new(id, Kind::Membership, membership_out(&membership).encode_to_vec())
@@ -116,8 +117,7 @@ pub(super) fn log_entry(entry: Entry) -> journal_log::LogEntry {
 
 pub(super) fn entry(entry: journal_log::LogEntry) -> io::Result<Entry> {
     let payload = match entry.kind {
-        Kind::Blank => EntryPayload::Blank,
-        Kind::Entry | Kind::Urgent | Kind::Control => {
+        Kind::Blank | Kind::Entry | Kind::Urgent | Kind::Control => {
             let journal_log::LogEntry { kind, crc, stamp, body, .. } = entry;
             EntryPayload::Normal(Data { kind, crc, stamp, body })
         }

@@ -145,8 +145,22 @@ pub fn encode_version(state: &GroupState, membership: (Option<peer::LogId>, peer
         GroupState::Catalogue(catalogue) => Wire::Catalogue(catalogue_out(catalogue)),
     };
     let (membership_at, membership) = membership;
-    let version = wire::Version { level: 1, state: Some(state), membership_at, membership: Some(membership) };
+    let version =
+        wire::Version { level: 1, state: Some(state), membership_at, membership: Some(membership), terms: vec![] };
     version.encode_to_vec().into()
+}
+
+/// Replaces the terms in an encoded version. A version that cannot be decoded is returned as it is.
+pub fn with_terms(version: &Bytes, terms: Vec<peer::TermStart>) -> Bytes {
+    match wire::Version::decode(&version[..]) {
+        Ok(decoded) => wire::Version { terms, ..decoded }.encode_to_vec().into(),
+        Err(_) => version.clone(),
+    }
+}
+
+/// The terms in an encoded version.
+pub fn terms_of(version: &[u8]) -> Vec<peer::TermStart> {
+    wire::Version::decode(version).map(|version| version.terms).unwrap_or_default()
 }
 
 pub fn decode_version(bytes: &[u8]) -> Result<(GroupState, Option<peer::LogId>, peer::Membership), BadState> {

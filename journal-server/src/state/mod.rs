@@ -16,7 +16,9 @@ mod types;
 
 pub use catalogue::{Catalogue, JournalRecord, MemberRecord, PendingChange};
 pub use checkpoints::{BeginCheckpoint, Checkpoint, Registered};
-pub use codec::{BadState, LEVEL, decode_command, decode_version, encode_command, encode_version};
+pub use codec::{
+    BadState, LEVEL, decode_command, decode_version, encode_command, encode_version, terms_of, with_terms,
+};
 pub use command::{Command, MemberChange, Outcome, Refused};
 pub use exchange::ExchangeStep;
 pub use fillings::{FilledFrom, Stage, stem};

@@ -395,7 +395,8 @@ mod tests {
                     put(store.clone(), "");
                     let identity = JournalIdentity { key, lineage: proto::Lineage(1), generation: 0 };
                     let (name, cluster_id, id) = (String::new(), String::new(), proto::JournalId(1));
-                    let record = etcd_replica::record::Record { name, cluster_id, id, identity, is_ahead: false };
+                    let record =
+                        etcd_replica::record::Record { name, cluster_id, id, identity, is_ahead: false, fork: None };
                     files.adapter().keep_record(&record).unwrap();
                 };
                 switch(files, Engine::Journal, &Verdict::Committed);

@@ -8,6 +8,9 @@
 //! The copier follows the rule of the adapters: it goes on only with the journal that the archive holds, or with a
 //! later replacement of it, which becomes a new timeline. A journal that was merely created under the same name is
 //! refused, because its empty cluster would become the newest moment, and hide the last copy of the real one.
+//!
+//! The journal must also hold the history of the archive's last run (ADR 40). Otherwise nothing more is written to that
+//! timeline, and nothing is deleted from it.
 
 use std::mem::take;
 use std::sync::Arc;
@@ -16,11 +19,12 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use etcd_replica::env::OwnCluster;
+use etcd_replica::record::Forked;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use journal_client::{Cluster, Description, Error, ReadJournal, Reason, Registered, Run, Tail, TailError};
 use object_store::path::Path;
-use proto::{JournalId, JournalName, Position};
+use proto::{JournalId, JournalName, Position, Trouble};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::archive::journal::bounds;
@@ -40,6 +44,8 @@ const RETRY_MAX: Duration = Duration::from_secs(5);
 /// replacement is not archived meanwhile.
 const DRAIN_TRIES: u32 = 3;
 const DRAIN_MAX: Duration = Duration::from_secs(120);
+/// Number of parts, from the end of the archive, in which the copier looks for an undamaged run to compare.
+const PARTS_COMPARED: usize = 8;
 /// Time limit for the last write after a stop. It is below the 30 s after which Kubernetes kills a process.
 const LAST_WRITE_MAX: Duration = Duration::from_secs(20);
 
@@ -148,6 +154,15 @@ impl Copier {
     async fn pause_after(&self, what: &str, copied: anyhow::Result<()>) {
         match copied {
             Ok(()) => {}
+            Err(error) if is_fork(&error) => {
+                if self.metrics.forked.swap(1, Ordering::Relaxed) == 0 {
+                    tracing::error!(
+                        trouble = %Trouble::FORKED,
+                        "the journal has another history than the archive: {error}. The archive may hold the only copy \
+                         of acknowledged writes: do not wipe it. Run `etcd-adapter recover` (lost-majority.md)"
+                    );
+                }
+            }
             Err(error) if error.is::<Foreign>() => {
                 if self.metrics.refuses.swap(1, Ordering::Relaxed) == 0 {
                     tracing::error!(
@@ -239,7 +254,7 @@ impl Copier {
                 self.copy_checkpoints(timeline, earlier, false).await
             });
             match drained.await.unwrap_or_else(|elapsed| Err(elapsed.into())) {
-                Err(error) if !error.is::<Foreign>() => self.pause_after("replaced journal", Err(error)).await,
+                Err(error) if !is_fork(&error) => self.pause_after("replaced journal", Err(error)).await,
                 _ => return,
             }
         }
@@ -249,20 +264,36 @@ impl Copier {
     /// the nodes' disks may have been reset to an earlier state.
     async fn compare(&self, parts: &[Part], journal: &dyn ReadJournal, bounds: Tail) -> anyhow::Result<()> {
         let (end, tail) = (parts.iter().map(|part| part.to).max().unwrap_or_default(), bounds.tail);
-        ensure!(end <= tail, Foreign(format!("it ends at {tail}, and the archive at {end}")));
-        let Some(part) = parts.iter().filter(|part| part.time_ms > 0).max_by_key(|part| part.to) else { return Ok(()) };
-        let runs = match self.archive.read(part).await {
-            Err(error) if error.is::<object_store::Error>() => return Err(error),
-            // A damaged part proves nothing, and must not stop the archiving. A trial restore reports the damage.
-            runs => runs.unwrap_or_default(),
-        };
-        let last = runs.into_iter().flat_map(|run| run.entries).next_back();
+        ensure!(end <= tail, Forked(format!("it ends at {tail}, and the archive at {end}")));
+        let mut latest: Vec<&Part> = parts.iter().collect();
+        latest.sort_by_key(|part| part.to);
+        let mut archived = Vec::new();
+        for part in latest.into_iter().rev().take(PARTS_COMPARED) {
+            match self.archive.read(part).await {
+                Err(error) if error.is::<object_store::Error>() => return Err(error),
+                // A damaged part proves nothing, and must not stop the archiving. A trial restore reports the damage.
+                runs => archived = runs.unwrap_or_default(),
+            }
+            if let Some(mark) = archived.last().and_then(|run| run.mark) {
+                // Every later call compares the mark, too.
+                journal.remember(mark);
+                return match journal.tail(mark.position).await?.next().await {
+                    Some(Err(TailError::Failed(error))) if error.is_fork() => Err(error.into()),
+                    _ => Ok(()),
+                };
+            }
+            if archived.iter().any(|run| !run.entries.is_empty()) {
+                break;
+            }
+        }
+        // Without a mark, only an entry that the journal still has can be compared.
+        let last = archived.into_iter().flat_map(|run| run.entries).next_back();
         let Some(last) = last.filter(|last| last.position >= bounds.start) else { return Ok(()) };
         let mut runs = journal.tail(last.position).await?;
         loop {
             let run = runs.next().await.context("the stream of the journal's entries ended early")??;
             if run.to > last.position {
-                let differs = Foreign(format!("its entry at {} differs from the archived one", last.position));
+                let differs = Forked(format!("its entry at {} differs from the archived one", last.position));
                 ensure!(run.entries.first() == Some(&last), differs);
                 return Ok(());
             }
@@ -283,6 +314,7 @@ impl Copier {
         let bounds = bounds(journal).await?;
         self.compare(&parts, journal, bounds).await?;
         self.metrics.refuses.store(0, Ordering::Relaxed);
+        self.metrics.forked.store(0, Ordering::Relaxed);
         let (archived, start) = (parts.iter().map(|part| part.to).max(), bounds.start);
         if let Some(end) = archived.filter(|end| *end < start) {
             self.metrics.gaps.fetch_add(1, Ordering::Relaxed);
@@ -430,6 +462,14 @@ async fn delete_old(archive: &Archive, timeline: Timeline, keep: Duration) -> an
         tracing::info!(deleted, before = %base.position, "old objects are deleted from the archive");
     }
     Ok(())
+}
+
+fn is_fork(error: &anyhow::Error) -> bool {
+    let refused = match error.downcast_ref() {
+        Some(TailError::Failed(error)) => Some(error),
+        _ => error.downcast_ref::<Error>(),
+    };
+    error.is::<Forked>() || refused.is_some_and(Error::is_fork)
 }
 
 fn bytes_of(run: &Run) -> usize {

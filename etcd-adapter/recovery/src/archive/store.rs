@@ -387,7 +387,7 @@ impl Archive {
                 async move { archive.read(&part).await.map_err(|error| read_error(&part, error)) }
             };
             let parts = stream::iter(parts).map(read).buffered(READ_AHEAD).boxed();
-            let reading = PartReader { parts, runs: VecDeque::new(), next: from };
+            let reading = PartReader { parts, runs: VecDeque::new(), next: from, mark: None };
             Ok::<_, TailError>(stream::try_unfold(reading, PartReader::next))
         };
         stream::once(opened).try_flatten().boxed()
@@ -450,6 +450,8 @@ struct PartReader {
     parts: BoxStream<'static, Result<Vec<Run>, TailError>>,
     runs: VecDeque<Run>,
     next: Position,
+    /// The mark of the last run that was returned.
+    mark: Option<proto::Mark>,
 }
 
 impl PartReader {
@@ -462,6 +464,11 @@ impl PartReader {
                 }
                 continue;
             };
+            // Two archivers may each have written one side of a fork. A reader must not cross from one to the other.
+            if self.mark.zip(run.mark).is_some_and(|(last, mark)| last.contradicts(&mark)) && run.to > self.next {
+                tracing::error!(position = %self.next, "the archive holds two histories, and is read only up to here");
+                return Err(TailError::Gap { start: run.to });
+            }
             // Skip a run whose positions were all returned already, which happens because parts may overlap.
             if run.to <= self.next {
                 continue;
@@ -470,7 +477,7 @@ impl PartReader {
                 return Err(TailError::Gap { start: run.from });
             }
             run.entries.retain(|entry| entry.position >= self.next);
-            (run.from, self.next) = (self.next, run.to);
+            (run.from, self.next, self.mark) = (self.next, run.to, run.mark);
             return Ok(Some((run, self)));
         }
     }
@@ -567,7 +574,7 @@ mod tests {
             TailEntry { position: Position(position), payload, crc, time_ms: 1000 * position, writer: "a".into() }
         };
         let (watermark, entries) = (Position(to), (from..to).step_by(2).map(entry).collect());
-        Run { from: Position(from), to: Position(to), entries, watermark, term: 3 }
+        Run { from: Position(from), to: Position(to), entries, watermark, term: 3, mark: None }
     }
 
     fn checkpoint(position: u64) -> Registered {

@@ -50,11 +50,11 @@ impl Given {
         served: Option<Position>,
     ) -> anyhow::Result<Given> {
         let summary = Summary {
+            fork: record.contradiction(),
             cluster_id: record.cluster_id,
             hash: state.hash(),
             served: served.map(|it| it.0),
             disagrees: store.origin()?.is_some_and(|origin| origin.dispute.is_some()),
-            is_forked: record.is_ahead,
             ..Summary::default()
         };
         Given::state(path, summary, Content::of_store(record.identity, store, state))

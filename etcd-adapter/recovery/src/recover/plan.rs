@@ -207,8 +207,8 @@ fn mark_forks(survey: &mut Survey) {
         let differs = survey.witnesses(it.journal()).take_while(|(other, _)| *other != place).find(|(_, other)| {
             other.applied == it.applied && other.hash != it.hash && other.hash.min(it.hash) != 0 && !it.has_leader
         });
-        if it.is_forked {
-            forked.insert(place.clone(), "it has met a history that contradicts its own".to_owned());
+        if let Some(fork) = &it.fork {
+            forked.insert(place.clone(), fork.clone());
         } else if let Some((other, _)) = differs.filter(|_| !it.disagrees) {
             forked.insert(place.clone(), format!("it differs from {other} at the same position"));
         }

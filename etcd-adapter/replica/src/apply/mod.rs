@@ -19,7 +19,7 @@ use std::time::Duration;
 use futures::{FutureExt, StreamExt};
 use journal_client::{ReadJournal, Run, TailEntry, TailError};
 use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
-use proto::{NodeId, Position, Trouble};
+use proto::{Mark, NodeId, Position, Trouble};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::AbortOnDropHandle;
@@ -28,7 +28,7 @@ use crate::checkpoint::votes::Votes;
 use crate::config::FORGET_AFTER;
 use crate::divergence::agreement::Agreement;
 use crate::divergence::history::{Dispute, History};
-use crate::env::{Drive, Hashes, Replays};
+use crate::env::{DataDirectory, Drive, Hashes, Replays};
 use crate::failover::served::ServedPosition;
 use crate::lease_clock::LeaseClock;
 use crate::linearizable::ReadConfirmation;
@@ -36,6 +36,7 @@ use crate::metrics::Metrics;
 use crate::process::liveness::Work;
 use crate::process::store_space::StoreSpace;
 use crate::proposal::{AppliedEntry, Proposer};
+use crate::record::Forked;
 use crate::snapshot::Snapshots;
 use crate::store::{Batch, Origin, Staged, Store, StoreError};
 use crate::view::{Published, ReadError, View};
@@ -63,7 +64,8 @@ const RETRY: Duration = Duration::from_millis(100);
 /// If a tail stream delivers no entry for this long although the journal has more entries, apply opens a new stream.
 const STARVED_AFTER: Duration = Duration::from_secs(2);
 
-/// Why apply ended. After `Diverged` and `Gap` the adapter rebuilds its store; all others end the process.
+/// Why apply ended. After `Diverged` and `Gap` the adapter rebuilds its store, and after `Forked` it keeps the store
+/// and stops serving. All others end the process.
 #[derive(Debug, thiserror::Error)]
 pub enum Fatal {
     #[error(transparent)]
@@ -72,6 +74,8 @@ pub enum Fatal {
     Lost(#[from] ValueLost),
     #[error(transparent)]
     Read(#[from] ReadError),
+    #[error(transparent)]
+    Forked(#[from] Forked),
     /// The store failed in another task: one that answers a client, flushes or sweeps.
     #[error("the store failed: {0}")]
     Broken(String),
@@ -174,6 +178,8 @@ pub struct Applier {
     /// The file that records the served position. Apply updates it before clients can see a new state. `None` for an
     /// ephemeral adapter, and if the environment (`Env`) replaces the data directory, as tests do.
     pub served_position: Option<ServedPosition>,
+    /// The environment's data directory, which records the marks if there is no `served_position`.
+    pub data_directory: Option<Arc<dyn DataDirectory>>,
     /// Compactions whose old versions are still in the index. Holds the time when each was applied, and its revision.
     compactions: VecDeque<(Instant, Revision)>,
     /// The compaction whose versions the index is forgetting now. Holds the time when forgetting began, and the
@@ -240,6 +246,7 @@ impl Applier {
             flushing: Arc::default(),
             forget_after: FORGET_AFTER,
             served_position: None,
+            data_directory: None,
             compactions: VecDeque::from_iter((compacted > 0).then(|| (Instant::now(), compacted))),
             forgetting: None,
             forget_next: Instant::now(),
@@ -338,6 +345,7 @@ impl Applier {
                 Some(Err(TailError::Gap { start })) => {
                     return Err(Fatal::Gap { start, applied: self.view.applied() });
                 }
+                Some(Err(TailError::Failed(error))) if error.is_fork() => return Err(Forked(error.to_string()).into()),
                 Some(Err(error)) => {
                     tracing::warn!(trouble = %Trouble::NO_JOURNAL, "the tail stream broke: {error}");
                     ended = true;
@@ -393,6 +401,9 @@ impl Applier {
         let mut pending = PendingBatch::begin(self.view.applied());
         for run in runs {
             pending.term = pending.term.max(run.term);
+            if let Some(mark) = run.mark {
+                self.note_mark(mark);
+            }
             for entry in run.entries {
                 self.work.enter(entry.position);
                 let (mut marker, replay_began) = (None, self.subscribers.is_none().then(Instant::now));
@@ -433,6 +444,15 @@ impl Applier {
             pending.applied = run.to;
         }
         self.write_and_publish(pending)
+    }
+
+    /// Notes how far this adapter has read the journal's history, before clients can see any of it.
+    fn note_mark(&mut self, mark: Mark) {
+        match (&mut self.served_position, &self.data_directory) {
+            (Some(served), _) => served.set_mark(mark),
+            (None, Some(data_directory)) => data_directory.keep_mark(self.journal, mark),
+            (None, None) => {}
+        }
     }
 
     /// Writes what was applied, then publishes it and notifies the services.

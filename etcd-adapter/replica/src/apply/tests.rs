@@ -71,7 +71,7 @@ fn run(from: Position, payloads: &[Bytes]) -> Run {
         ..TailEntry::default()
     });
     let to = Position(from.0 + payloads.len() as u64);
-    Run { from, to, entries: entries.collect(), watermark: to, term: 1 }
+    Run { from, to, entries: entries.collect(), watermark: to, term: 1, mark: None }
 }
 
 /// A put with `ignore_value` writes the key's existing value again, so an entry of a hundred bytes may write a
@@ -257,7 +257,7 @@ async fn another_leader_of_the_journal_interrupts_the_lease_clock() {
     applier.notify(subscribers);
     let mut apply_in_term = |term| {
         let (from, to) = (applier.view.applied(), applier.view.applied().next());
-        applier.apply(vec![Run { from, to, entries: Vec::new(), watermark: to, term }]).unwrap();
+        applier.apply(vec![Run { from, to, entries: Vec::new(), watermark: to, term, mark: None }]).unwrap();
     };
     let expires = async || {
         tokio::time::advance(TICK).await;

@@ -30,7 +30,7 @@ use super::{CannotContinue, RELEASE_RETRY, RELEASE_TRIES, cluster_id, journal_ke
 use crate::boot::progress::{Loading, Progress, Step};
 use crate::env::{DataDirectory, Drive};
 use crate::process::store_space::StoreSpace;
-use crate::record::Record;
+use crate::record::{Forked, Record};
 use crate::store::{Origin, Store, StoreError};
 
 /// Maximum attempts to find a source in the journal before the start fails, and the pause between attempts.
@@ -183,7 +183,10 @@ impl Sources<'_> {
                 Err(Mismatch::Behind { .. }) => return refuse(&"it holds entries that the journal has lost"),
                 Err(why) => {
                     if let Some(record) = record {
-                        let record = Record { is_ahead: true, ..record };
+                        let record = match why {
+                            Mismatch::Foreign => Record { is_ahead: true, ..record },
+                            _ => record.with_fork(Forked(format!("the journal contradicts the store: {why}"))),
+                        };
                         self.data_directory.keep_record(&record).context("cannot write the record")?;
                     }
                     return refuse(&why);
@@ -263,6 +266,7 @@ impl Sources<'_> {
                 Some(Err(TailError::Gap { start })) => {
                     return if applied < start { Err(Mismatch::Behind { applied, start }) } else { Ok(()) };
                 }
+                Some(Err(TailError::Failed(error))) if error.is_fork() => return Err(Mismatch::Differs(origin.entry)),
                 Some(Err(error)) => {
                     tracing::warn!("the store's last entry cannot be compared yet: {error}");
                     sleep(RETRY).await;

@@ -96,6 +96,10 @@ impl DataDirectory for Directory {
         self.data.join("member").exists()
     }
 
+    fn mark(&self, journal: u64) -> Option<proto::Mark> {
+        served::mark(&self.data, journal)
+    }
+
     fn set_aside(&self, record: &Record) -> io::Result<String> {
         let name = format!("{KEPT}{:016x}", record.identity.key);
         let mut kept = Directory::below(&self.data.join(&name));

@@ -4,6 +4,9 @@
 //! disks. An adapter with a [`Record`] runs only on the recorded journal or on a later replacement of it. So it never
 //! serves an empty cluster or a copy in the place of its own, and never goes back a generation. An adapter without a
 //! record joins any journal, but begins no empty cluster if it sees a sign that a cluster has existed.
+//!
+//! The recorded journal must also hold the history that the adapter has applied (ADR 40). Once it has failed to, only a
+//! replacement ends the wait.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,20 +15,20 @@ use anyhow::{Context, bail};
 use etcd_state::mvcc::State;
 use futures::StreamExt;
 use journal_client::{
-    Cluster, Description, Error, Journal, JournalIdentity, MemoryJournal, ReadJournal, Reason, Settings, TailFrom,
-    TcpConnector,
+    Cluster, Description, Error, Journal, JournalIdentity, MemoryJournal, ReadJournal, Reason, Settings, TailError,
+    TailFrom, TcpConnector,
 };
-use proto::{Position, Trouble};
+use proto::{Mark, Position, Trouble};
 use tokio::time::sleep;
 
-use super::data_directory;
 use super::progress::{Progress, Step};
+use super::{data_directory, record_fork};
 use crate::Replica;
 use crate::config::{self, Config, Source};
 use crate::env::{Env, OwnCluster};
 use crate::metrics::Metrics;
 use crate::metrics::traffic::CountingConnector;
-use crate::record::Record;
+use crate::record::{Forked, Record};
 
 /// Interval between two searches for a replacement while the journal is lost, and between two checks during a start
 /// that the journal still answers.
@@ -105,7 +108,24 @@ impl Finder {
     /// Looks for the journal once. If the adapter cannot run yet, returns the step in which it waits.
     pub async fn find(&self, config: &Config, env: &Env) -> anyhow::Result<Result<Found, Step>> {
         let past = Past::read(config, env)?;
-        match self.search(&past).await {
+        let mark = past.own().and_then(|own| data_directory(config, env).mark(own.key));
+        let searched = self.search(&past, mark).await;
+        if let Past::Recorded(record) = &past {
+            let (fork, is_replaced) = match &searched {
+                Ok(Ok(found)) if !record.is_of(&found.description) => {
+                    (fork_of_replaced(found, record, mark).await, true)
+                }
+                Ok(_) => (None, false),
+                Err(error) => (Forked::of(error), false),
+            };
+            if let (Some(fork), None) = (&fork, &record.fork) {
+                record_fork(config, env, fork);
+            }
+            if let Some(fork) = record.fork.clone().or(fork).filter(|_| !is_replaced) {
+                return Ok(Err(Step::Forked(fork)));
+            }
+        }
+        match searched {
             Ok(found) => Ok(found.map_err(|why| Step::Refused(why.0))),
             // An adapter with a record stays up even then, because it can still hand out its store.
             Err(Error::Refused(refusal))
@@ -119,10 +139,13 @@ impl Finder {
         }
     }
 
-    async fn search(&self, past: &Past) -> Result<Result<Found, CannotContinue>, Error> {
+    async fn search(&self, past: &Past, mark: Option<Mark>) -> Result<Result<Found, CannotContinue>, Error> {
         let found = self.latest(past.own()).await?;
         if let Err(why) = past.admits(&found.description) {
             return Ok(Err(why));
+        }
+        if let Some(mark) = mark.filter(|_| past.own() == Some(&found.description.identity())) {
+            found.journal.remember(mark);
         }
         // Any node describes a journal, but only a majority confirms its tail.
         if let Finder::Cluster(_) = self {
@@ -241,6 +264,19 @@ impl Finder {
             }
             progress.enter(step);
         }
+    }
+}
+
+/// Compares the adapter's history with the journal that `found` has replaced, if that journal is still on the same nodes.
+/// Otherwise the adapter would delete a forked store, taking the replacement for a copy of it.
+async fn fork_of_replaced(found: &Found, record: &Record, mark: Option<Mark>) -> Option<Forked> {
+    let mark = mark.filter(|_| record.fork.is_none() && record.cluster_id == found.description.cluster_id)?;
+    let replaced = found.cluster.as_ref()?.journal_with_id(record.id);
+    replaced.remember(mark);
+    let first = async { replaced.tail(mark.position).await.ok()?.next().await };
+    match tokio::time::timeout(READ_MAX, first).await {
+        Ok(Some(Err(TailError::Failed(error)))) => Forked::of(&error),
+        _ => None,
     }
 }
 

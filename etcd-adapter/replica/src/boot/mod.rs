@@ -25,7 +25,7 @@ use crate::env::{DataDirectory, Env, InMemory};
 use crate::failover::served::{self, ServedPosition, Writer};
 use crate::name::Identity;
 use crate::process::store_space::StoreSpace;
-use crate::record::Record;
+use crate::record::{Forked, Record};
 use crate::store::Store;
 use begin::Sources;
 pub use begin::{newest, tail_of};
@@ -195,6 +195,24 @@ pub fn record(config: &Config, env: &Env, description: &Description) -> anyhow::
         data_directory.keep_record(&record).context("cannot write the record")?;
     }
     Ok(())
+}
+
+/// Records that the recorded journal has another history than this adapter has served.
+pub fn record_fork(config: &Config, env: &Env, fork: &Forked) {
+    let data_directory = data_directory(config, env);
+    let recorded = data_directory.record().and_then(|record| match record {
+        Some(record) => data_directory.keep_record(&record.with_fork(fork.clone())),
+        None => Ok(()),
+    });
+    // The adapter stops serving anyway, and its next start meets the fork again.
+    if let Err(error) = recorded {
+        tracing::warn!("the fork cannot be recorded yet: {error}");
+    }
+}
+
+/// Whether the adapter with this data directory has recorded a fork.
+pub fn is_forked(data_dir: &std::path::Path) -> bool {
+    Directory::below(data_dir).record().is_ok_and(|record| record.is_some_and(|record| record.fork.is_some()))
 }
 
 /// Opens the store without a journal. Returns `None` unless it holds a state of the recorded journal.

@@ -15,6 +15,7 @@ use tokio::time::{Instant, timeout};
 use crate::apply::{Applier, SharedApplyStatus};
 use crate::metrics::Metrics;
 use crate::process::progress_bar::{self, ProgressBar, UPDATE_EVERY, write_left};
+use crate::record::Forked;
 
 /// Interval between two progress lines in the log.
 const LOG_EVERY: Duration = Duration::from_secs(5);
@@ -32,6 +33,8 @@ pub enum Step {
     Waiting(String),
     /// The adapter cannot continue its cluster, for this reason.
     Refused(String),
+    /// The journal has another history than this adapter has served.
+    Forked(Forked),
     /// Reading the store that an earlier process left. The string says where the store is.
     Reading(String),
     Loading(Arc<Loading>),
@@ -71,7 +74,9 @@ impl Step {
     fn drawn(&self) -> progress_bar::ProgressLine {
         let (step, done, total, took, unit) = match self {
             Step::Finding => ("finding the journal and the store", 0, 0, Duration::ZERO, ("", 1)),
-            Step::Waiting(_) | Step::Refused(_) => ("waiting for the journal", 0, 0, Duration::ZERO, ("", 1)),
+            Step::Waiting(_) | Step::Refused(_) | Step::Forked(_) => {
+                ("waiting for the journal", 0, 0, Duration::ZERO, ("", 1))
+            }
             Step::CatchingUp => ("waiting for the node", 0, 0, Duration::ZERO, ("", 1)),
             Step::Reading(_) => ("reading the store", 0, 0, Duration::ZERO, ("", 1)),
             Step::Loading(it) => ("loading the checkpoint", it.loaded(), it.bytes, it.took(), ("MB", 1_000_000)),
@@ -88,6 +93,7 @@ impl Step {
         match self {
             Step::Waiting(_) => Trouble::NO_JOURNAL,
             Step::Refused(_) => Trouble::CANNOT_CONTINUE,
+            Step::Forked(_) => Trouble::FORKED,
             Step::Replaying(replay) if replay.is_disputed() => Trouble::DISAGREES,
             _ => Trouble::STARTING,
         }
@@ -100,6 +106,7 @@ impl fmt::Display for Step {
             Step::Finding => write!(f, "finding the journal and the store"),
             Step::Waiting(why) => write!(f, "waiting for the journal: {why}"),
             Step::Refused(why) => f.write_str(why),
+            Step::Forked(fork) => f.write_str(&fork.advice()),
             Step::Reading(place) => write!(f, "reading the store in {place}"),
             Step::Loading(loading) => loading.fmt(f),
             Step::Replaying(replay) => replay.fmt(f),

@@ -74,6 +74,7 @@ pub async fn replay(
         applier.metrics = metrics.clone();
         applier.forget_after = config.forget_after;
         applier.served_position = served_position;
+        applier.data_directory = env.data_directory.clone();
         applier.store_space = store_space.clone();
         applier.resume(dispute);
         applier.replays = env.replays.clone();

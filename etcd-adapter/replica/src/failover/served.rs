@@ -8,6 +8,9 @@
 //! its own responses may reflect. The supervisor records the same for the responses that standby adapters send to
 //! forwarded clients. The served position is the higher of the two.
 //!
+//! The adapter process also records the [`Mark`] of that position, so that its successor notices a fork even in entries
+//! that the store has lost, or that the journal has trimmed.
+//!
 //! Forwarded clients return while their last answers from the standby adapter are still on their way, and that adapter
 //! may be ahead of this one. So the adapter process looks at the supervisor's record before each serializable read.
 
@@ -17,9 +20,11 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use proto::Position;
+use proto::{Mark, Position};
 
 pub(crate) const FILE: &str = "served-position";
+/// The size in bytes of a record: the journal's key, the position, and the three words of a mark.
+const RECORD_BYTES: usize = 40;
 
 /// The process that writes a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,10 +34,10 @@ pub enum Writer {
 }
 
 impl Writer {
-    /// The offset of this writer's record in the file. A record has two fields of 8 bytes: the journal's key (a hash
-    /// that identifies the journal) and the position.
+    /// The offset of this writer's record in the file. A record begins with two fields of 8 bytes: the journal's key (a
+    /// hash that identifies the journal) and the position.
     fn place(self) -> u64 {
-        16 * self as u64
+        RECORD_BYTES as u64 * self as u64
     }
 }
 
@@ -42,6 +47,7 @@ pub struct ServedPosition {
     writer: Writer,
     pub journal: u64,
     position: Position,
+    mark: Mark,
 }
 
 impl ServedPosition {
@@ -50,9 +56,8 @@ impl ServedPosition {
     pub fn open(dir: &Path, journal: u64, writer: Writer) -> io::Result<ServedPosition> {
         let file = File::options().create(true).truncate(false).read(true).write(true).open(dir.join(FILE))?;
         let left = record(&file, writer).filter(|(whose, _)| *whose == journal);
-        let file = Arc::new(file);
-        let last =
-            ServedPosition { file, writer, journal, position: left.map_or(Position::NONE, |(_, position)| position) };
+        let (position, mark) = left.map_or_else(Default::default, |(_, position)| (position, mark_in(&file, writer)));
+        let last = ServedPosition { file: Arc::new(file), writer, journal, position, mark: mark.unwrap_or_default() };
         last.write(last.position)?;
         Ok(last)
     }
@@ -69,6 +74,13 @@ impl ServedPosition {
         Ok(())
     }
 
+    /// Sets the mark that the next [`ServedPosition::advance`] records, unless an earlier process has come further.
+    pub fn set_mark(&mut self, mark: Mark) {
+        if mark.position > self.mark.position {
+            self.mark = mark;
+        }
+    }
+
     /// A handle that reads the supervisor's record.
     pub fn forwarded(&self) -> ForwardedPosition {
         ForwardedPosition { file: self.file.clone(), journal: self.journal }
@@ -77,8 +89,9 @@ impl ServedPosition {
     /// Writes the record with a single call. The record lies within one page of the file, so no reader sees it half
     /// written.
     fn write(&self, position: Position) -> io::Result<()> {
-        let record = [self.journal.to_le_bytes(), position.0.to_le_bytes()].concat();
-        self.file.write_all_at(&record, self.writer.place())
+        let Mark { position: marked, since, nonce, checksum } = self.mark;
+        let words = [self.journal, position.0, marked.0, since.0, u64::from(nonce) << 32 | u64::from(checksum)];
+        self.file.write_all_at(words.map(u64::to_le_bytes).as_flattened(), self.writer.place())
     }
 }
 
@@ -99,12 +112,30 @@ impl ForwardedPosition {
     }
 }
 
+fn words(file: &File, writer: Writer) -> Option<[u64; RECORD_BYTES / 8]> {
+    let mut words = [[0; 8]; RECORD_BYTES / 8];
+    file.read_exact_at(words.as_flattened_mut(), writer.place()).ok()?;
+    Some(words.map(u64::from_le_bytes))
+}
+
 fn record(file: &File, writer: Writer) -> Option<(u64, Position)> {
-    let mut bytes = [0; 16];
-    file.read_exact_at(&mut bytes, writer.place()).ok()?;
-    let (journal, position) = bytes.split_at(8);
-    let number = |bytes: &[u8]| bytes.try_into().map(u64::from_le_bytes).ok();
-    Some((number(journal)?, Position(number(position)?)))
+    words(file, writer).map(|[journal, position, ..]| (journal, Position(position)))
+}
+
+fn mark_in(file: &File, writer: Writer) -> Option<Mark> {
+    let [_, _, position, since, rest] = words(file, writer).filter(|words| words[2] > 0)?;
+    Some(Mark {
+        position: Position(position),
+        since: Position(since),
+        nonce: (rest >> 32) as u32,
+        checksum: rest as u32,
+    })
+}
+
+/// Reads the mark up to which the adapter with this data directory has applied that journal.
+pub fn mark(dir: &Path, journal: u64) -> Option<Mark> {
+    let file = File::open(dir.join(FILE)).ok()?;
+    mark_in(&file, Writer::Adapter).filter(|_| record(&file, Writer::Adapter).is_some_and(|(key, _)| key == journal))
 }
 
 /// Reads the journal's key and the served position from an adapter's data directory. `None` if the adapter has never

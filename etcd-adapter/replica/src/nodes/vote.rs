@@ -51,7 +51,9 @@ impl MissingVote {
         };
         let votes_in = |id| status.group(id).is_some_and(|group| group.voters.contains(&status.node_id));
         let troubles = status.troubles.join("; ");
-        if has_trouble(status, Trouble::NODE_QUARANTINED) {
+        if status.fork.is_some() {
+            missing(Trouble::FORKED, format!("runs no journal ({troubles})"))
+        } else if has_trouble(status, Trouble::NODE_QUARANTINED) {
             missing(Trouble::NODE_QUARANTINED, format!("lost entries that it had acknowledged, {FOR_GOOD}"))
         } else if status.removed {
             missing(Trouble::NODE_REMOVED, format!("has left the journal, {FOR_GOOD}"))
@@ -80,7 +82,9 @@ fn has_trouble(status: &NodeStatus, trouble: Trouble) -> bool {
 
 /// Whether the answer comes from this node, and the node can help to commit entries.
 pub(super) fn counts(answer: Result<NodeStatus, Error>, id: NodeId) -> bool {
-    answer.is_ok_and(|status| status.node_id == id.0 && !has_trouble(&status, Trouble::NODE_QUARANTINED))
+    answer.is_ok_and(|status| {
+        status.node_id == id.0 && status.fork.is_none() && !has_trouble(&status, Trouble::NODE_QUARANTINED)
+    })
 }
 
 impl Replica {

@@ -84,7 +84,8 @@ fn supervisor(page: &mut Page) {
 /// The metrics that show the progress of the startup.
 fn starting(page: &mut Page, step: &Step) {
     match step {
-        Step::Finding | Step::Waiting(_) | Step::Refused(_) | Step::Reading(_) | Step::CatchingUp => {}
+        Step::Finding | Step::Waiting(_) | Step::Refused(_) | Step::Forked(_) | Step::Reading(_) | Step::CatchingUp => {
+        }
         Step::Loading(loading) => {
             page.one(adapter_checkpoint_bytes, loading.bytes);
             page.one(adapter_checkpoint_loaded_bytes, loading.loaded());

@@ -115,6 +115,7 @@ async fn run_on(
         launch,
         listeners,
         forwarding: None,
+        is_forked: false,
         was_ready: false,
         children: 0,
         restarts,
@@ -173,6 +174,9 @@ struct Supervisor {
     failover: Arc<Failover>,
     /// Set while the supervisor accepts clients.
     forwarding: Option<Forwarding>,
+    /// The adapter has recorded a fork. Its clients are not forwarded, because they have seen another history than the
+    /// standby adapters serve.
+    is_forked: bool,
     manager: ServiceManager,
     /// An adapter process has been ready since the supervisor started.
     was_ready: bool,
@@ -448,7 +452,7 @@ impl Supervisor {
         SupervisorStats {
             children: self.children,
             at_one_place: self.restarts.at_one_place,
-            standby_adapters: self.failover.standby_adapters.count() as u64,
+            standby_adapters: if self.is_forked { 0 } else { self.failover.standby_adapters.count() as u64 },
             forwarded,
             forwarded_total,
         }
@@ -457,7 +461,7 @@ impl Supervisor {
     /// Called when the adapter process accepts clients. Stops forwarding, and recalls the forwarded clients from the
     /// standby adapters.
     fn accepted(&mut self) {
-        self.forwarding = None;
+        (self.forwarding, self.is_forked) = (None, false);
         self.started();
     }
 
@@ -473,7 +477,12 @@ impl Supervisor {
 
     /// From now on the supervisor accepts clients.
     fn forward(&mut self) {
-        self.forwarding.get_or_insert_with(|| self.failover.begin());
+        self.is_forked = etcd_replica::boot::is_forked(&self.config.data_dir);
+        if self.is_forked {
+            self.forwarding = None;
+        } else {
+            self.forwarding.get_or_insert_with(|| self.failover.begin());
+        }
     }
 }
 
@@ -501,6 +510,7 @@ mod tests {
             config,
             listeners: Vec::new(),
             forwarding: None,
+            is_forked: false,
             was_ready: true,
             children: 1,
             restarts: Restarts::new(Position::NONE),

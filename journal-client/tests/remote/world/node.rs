@@ -287,7 +287,8 @@ impl wire::journal_server::Journal for Service {
         self.exists(request.into_inner().journal_id)?;
         let term = self.leads()?;
         add(&self.node().counts.checks, 1);
-        let reply = self.world.with_log(|log| wire::CheckTailReply { tail: log.tail, start: log.start, term });
+        let reply =
+            self.world.with_log(|log| wire::CheckTailReply { tail: log.tail, start: log.start, term, mark: None });
         while self.script(|script| script.hold_checks) {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
@@ -423,7 +424,7 @@ fn run(log: &Log, from: u64, one: bool) -> Option<tail_reply::Kind> {
         let crc = crc32fast::hash(payload);
         entries.push(wire::TailEntry { position, payload: payload.clone(), crc, ..Default::default() });
     }
-    let run = wire::TailRun { from, to, entries, watermark: log.tail, term: log.term, writers: vec![] };
+    let run = wire::TailRun { from, to, entries, watermark: log.tail, term: log.term, ..Default::default() };
     Some(tail_reply::Kind::Run(run))
 }
 

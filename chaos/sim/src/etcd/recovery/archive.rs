@@ -76,6 +76,8 @@ async fn splice(archive: &Archive, timeline: Timeline) -> anyhow::Result<()> {
     let payload = command::encode(&body);
     let entry = TailEntry { position: part.to, crc: crc32fast::hash(&payload), payload, ..last };
     let to = Position(part.to.0 + 1);
-    archive.write(&directory, vec![Run { from: part.to, to, entries: vec![entry], watermark: to, term: 1 }]).await?;
+    archive
+        .write(&directory, vec![Run { from: part.to, to, entries: vec![entry], watermark: to, term: 1, mark: None }])
+        .await?;
     Ok(())
 }
