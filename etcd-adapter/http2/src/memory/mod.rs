@@ -14,6 +14,8 @@
 //!   store. The state of each watcher also counts. Watchers may use only half of this part, so that they leave memory
 //!   for events. The watchers of one stream are limited to a fair share of that half.
 //!
+//! All connections and streams of a user without the role `root` also count together, see [`Tenant`].
+//!
 //! Not counted: buffers of a fixed size, of which each connection has a few.
 
 pub mod answers;
@@ -22,6 +24,7 @@ mod count;
 mod pool;
 pub mod requests;
 mod sending;
+mod tenant;
 
 use std::sync::Arc;
 
@@ -32,6 +35,7 @@ pub use pool::{Account, Pool, PoolShare};
 use requests::{Address, RequestMemory};
 pub use requests::{Charge, ChargedBytes, Charges, Hold, Rank, Refused};
 pub use sending::{READ_TIMEOUT, ResponseMemory, Sending};
+pub use tenant::{Tenant, Tenants};
 
 /// The memory budget of all clients together. Cheap to clone.
 #[derive(Clone)]
@@ -49,17 +53,19 @@ pub struct Budget {
     /// Limits the encoded copies of large watch responses to an eighth of the budget. It admits them as `requests`
     /// admits messages. Its own pool is not reported, because the copies count as memory of their connections.
     pub watch_copies: RequestMemory,
+    pub tenants: Arc<Tenants>,
 }
 
 impl Budget {
     pub fn new(bytes_max: usize) -> Budget {
         let quarter = bytes_max / 4;
-        let connections = Pool::new(quarter);
+        let (connections, watches) = (Pool::new(quarter), Pool::new(quarter));
         Budget {
+            tenants: Arc::new(Tenants::new(&connections, &watches)),
             requests: RequestMemory::new(connections.clone()),
             connections,
             answers: AnswerMemory::new(bytes_max - 2 * quarter),
-            watches: Pool::new(quarter),
+            watches,
             watchers: Pool::new(quarter / 2),
             root_watchers: Pool::new(quarter / 4),
             watch_copies: RequestMemory::new(Pool::new(quarter)),

@@ -78,6 +78,11 @@ impl PoolShare {
         self.bytes.fetch_sub(bytes, Ordering::Relaxed);
         self.pool.held.fetch_sub(bytes, Ordering::Relaxed);
     }
+
+    /// Takes over the bytes of another share of the same pool.
+    pub fn absorb(&mut self, mut other: PoolShare) {
+        *self.bytes.get_mut() += std::mem::take(other.bytes.get_mut());
+    }
 }
 
 impl Drop for PoolShare {

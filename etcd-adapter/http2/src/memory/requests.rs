@@ -21,7 +21,7 @@ use tokio::sync::Notify;
 use tonic::Status;
 
 use super::answers::CHECK_EVERY;
-use super::{Pool, PoolShare};
+use super::{Pool, PoolShare, Tenant};
 
 /// Bytes of a message that are read without a reservation. A longer message asks for one only after this many bytes
 /// have arrived, so that announcing a length reserves nothing. Half of an HTTP/2 stream's initial window.
@@ -61,10 +61,9 @@ impl From<Refused> for Status {
 ///
 /// Fair shares alone do not protect a connection, because a client without credentials can fill the pool with the idle
 /// streams of many connections. So the connections of each rank also count in a pool of their own, which has half the
-/// size, and get their share from whichever pool gives more.
-#[derive(Debug, Clone, Copy)]
+/// size, and get their share from whichever pool gives more. One tenant can fill only a part of the tenants' pool.
 pub enum Rank {
-    Tenant,
+    Tenant(Arc<Tenant>),
     Root,
 }
 
@@ -73,8 +72,8 @@ pub enum Rank {
 #[derive(Clone)]
 pub struct RequestMemory {
     pool: Arc<Pool>,
-    /// The pool of each [`Rank`].
-    ranks: [Arc<Pool>; 2],
+    /// The pool of [`Rank::Root`].
+    of_root: Arc<Pool>,
     state: Arc<Mutex<State>>,
 }
 
@@ -138,8 +137,8 @@ impl RequestMemory {
             last: None,
             tickets: 0,
         };
-        let ranks = [(); 2].map(|()| Pool::new(pool.bytes_max() / 2));
-        RequestMemory { pool, ranks, state: Arc::new(Mutex::new(state)) }
+        let of_root = Pool::new(pool.bytes_max() / 2);
+        RequestMemory { pool, of_root, state: Arc::new(Mutex::new(state)) }
     }
 
     /// The charges of a new connection from this address.
@@ -190,14 +189,19 @@ struct Connection {
     kept: AtomicUsize,
     /// Bytes that the connection's holds and account have counted in the pool. Locked while `rank` is set.
     counted: Mutex<usize>,
-    /// The pool of the connection's rank, which counts `counted`, too.
-    rank: OnceLock<Arc<Pool>>,
+    /// The pool of this rank counts `counted`, too.
+    rank: OnceLock<Rank>,
 }
 
 impl Connection {
     /// The connection's fair share.
     fn share(&self) -> usize {
-        self.memory.pool.share().max(self.rank.get().map_or(0, |pool| pool.share()))
+        let of_rank = match self.rank.get() {
+            Some(Rank::Tenant(tenant)) => tenant.share(),
+            Some(Rank::Root) => self.memory.of_root.share(),
+            None => 0,
+        };
+        self.memory.pool.share().max(of_rank)
     }
 
     /// Counts `bytes` in place of `before`.
@@ -205,8 +209,14 @@ impl Connection {
         let mut counted = self.counted.lock();
         *counted = *counted + bytes - before;
         self.memory.pool.replace(before, bytes);
-        if let Some(pool) = self.rank.get() {
-            pool.replace(before, bytes);
+        self.replace_in_rank(before, bytes);
+    }
+
+    fn replace_in_rank(&self, before: usize, bytes: usize) {
+        match self.rank.get() {
+            Some(Rank::Tenant(tenant)) => tenant.replace(before, bytes),
+            Some(Rank::Root) => self.memory.of_root.replace(before, bytes),
+            None => {}
         }
     }
 }
@@ -232,9 +242,9 @@ impl Charges {
 
     /// Gives the connection this rank, unless it has one.
     pub fn set_rank(&self, rank: Rank) {
-        let (pool, counted) = (&self.0.memory.ranks[rank as usize], self.0.counted.lock());
-        if self.0.rank.set(pool.clone()).is_ok() {
-            pool.replace(0, *counted);
+        let counted = self.0.counted.lock();
+        if self.0.rank.set(rank).is_ok() {
+            self.0.replace_in_rank(0, *counted);
         }
     }
 

@@ -24,19 +24,19 @@
 //! A compaction may delete rows while they are read. So the compact revision is checked after the read. A watcher whose
 //! place is below the compact revision gets no events, and is canceled.
 
-use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcd_http2::memory::READ_TIMEOUT;
+use etcd_http2::memory::{Pool, READ_TIMEOUT};
 use parking_lot::MutexGuard;
 use tokio::time::Instant;
 
 use super::behind::Ready;
 use super::queue::{Item, Queue};
 use super::rotation::Rotation;
-use super::{Event, Hub, HubState, Intervals, StagedEvents, SyncState, WatchOptions, WatcherKey};
+use super::staging::{ITEM_BYTES, PLACE_BYTES, Staging};
+use super::{Event, Hub, HubState, Intervals, SyncState, WatchOptions, WatcherKey};
 use crate::view::ReadError;
 use crate::watch::past::History;
 use etcd_state::mvcc::{At, Revision, Row};
@@ -44,15 +44,19 @@ use etcd_state::mvcc::{At, Revision, Row};
 /// Maximum number of watchers that are served at once, as members of one [`Group`]. Limited because the reader holds
 /// the hub's lock while it lists them.
 const MEMBERS_MAX: usize = 1000;
-/// Limit on the cost of one walk of the ring. Each event costs one unit, plus one for each watcher that gets it. The
-/// walk holds the hub's lock, and takes about a millisecond at this limit.
+/// Least and most visits (events times the members that watch their keys) of one group. Within these limits, a group's
+/// lists take at most a quarter of what is free in the memory budget for watch events.
+const VISITS: RangeInclusive<usize> = 4096..=512 << 10;
+/// Limit on the cost of one walk of the ring. Each event costs one unit, plus one for each visit. The walk holds the
+/// hub's lock, and takes about a millisecond at this limit.
 const WALK_COST_MAX: usize = 10_000;
-/// Cost of looking up the previous version of an event, in the units of [`WALK_COST_MAX`].
+/// Cost of looking up the previous version of an event, in the units of [`WALK_COST_MAX`]. Each KiB of that version
+/// costs one more.
 const LOOKUP_COST: usize = 100;
 /// Least and most bytes of one piece of the log. Within these limits, a piece takes a quarter of what is free in the
 /// memory budget for watch events. The previous versions of its rows may double the size of a piece.
 const PIECE_BYTES: RangeInclusive<usize> = 1 << 20..=16 << 20;
-/// While that budget is used up, the reader checks at this interval whether there is memory for another piece.
+/// While that budget, or the limit of a tenant, is used up, the reader checks at this interval whether there is memory.
 const MEMORY_EVERY: Duration = Duration::from_millis(100);
 
 /// The catch-up reader.
@@ -82,31 +86,53 @@ struct Group {
     found: Vec<Vec<Arc<Event>>>,
     /// Maps the key range of each member to its index in `members`.
     wanting: Intervals<usize>,
+    /// `visits[i]` counts the rows in the key range of `members[i]`.
+    visits: Vec<usize>,
+    all_visits: usize,
+    visits_max: usize,
+}
+
+/// The most visits that a group may make now. Each takes a place in the list of takers, and one in that of events.
+fn visits_max(memory: &Pool) -> usize {
+    (memory.share() / (2 * PLACE_BYTES)).clamp(*VISITS.start(), *VISITS.end())
 }
 
 impl Group {
-    fn new(members: Vec<Member>) -> Group {
+    fn new(members: Vec<Member>, visits_max: usize) -> Group {
         let mut wanting = Intervals::default();
         members.iter().enumerate().for_each(|(place, member)| wanting.insert(&member.options.keys, place));
-        Group { found: vec![Vec::new(); members.len()], members, wanting }
+        let (found, visits) = (vec![Vec::new(); members.len()], vec![0; members.len()]);
+        Group { members, found, wanting, visits, all_visits: 0, visits_max }
     }
 
     /// Appends to `takers` the index of each member that wants this row. Returns whether one of them also wants the
     /// previous version of the row's key.
+    ///
+    /// While the visits exceed their limit, the last members leave the group. They get nothing and keep their places,
+    /// so a later round serves them. The first member always stays, so each session advances in its turn.
     fn takers(&mut self, row: &Row, takers: &mut Vec<usize>) -> bool {
         let mut with_prev = false;
         self.wanting.find(&row.key, |place| {
             let Member { from, options, .. } = &self.members[place];
+            self.visits[place] += 1;
+            self.all_visits += 1;
             if *from <= row.at && options.wants(row) {
                 with_prev |= options.wants_prev(row.at.main);
                 takers.push(place);
             }
         });
+        while self.all_visits > self.visits_max && self.members.len() > 1 {
+            let last = self.members.len() - 1;
+            self.wanting.remove(&self.members.remove(last).options.keys, last);
+            self.all_visits -= self.visits.remove(last);
+            self.found.truncate(last);
+        }
         with_prev
     }
 
     fn add(&mut self, event: &Arc<Event>, takers: &[usize]) {
-        takers.iter().for_each(|place| self.found[*place].push(event.clone()));
+        let staying = takers.iter().filter(|place| **place < self.members.len());
+        staying.for_each(|place| self.found[*place].push(event.clone()));
     }
 }
 
@@ -131,8 +157,10 @@ impl CatchUpReader {
         loop {
             match self.turn()? {
                 ReadRound::Advanced => tokio::task::yield_now().await,
-                ReadRound::Full => drop(tokio::time::timeout(MEMORY_EVERY, self.hub.reader.notified()).await),
-                ReadRound::Idle => self.hub.reader.notified().await,
+                ReadRound::Idle if self.hub.counts().1 == 0 => self.hub.reader.notified().await,
+                ReadRound::Full | ReadRound::Idle => {
+                    drop(tokio::time::timeout(MEMORY_EVERY, self.hub.reader.notified()).await);
+                }
             }
         }
     }
@@ -148,17 +176,19 @@ impl CatchUpReader {
     /// Serves the watchers whose missing events are all in the ring of recent events. Returns whether there was such a
     /// watcher.
     fn deliver_recent(&mut self) -> Result<bool, ReadError> {
-        let members = {
+        let (members, visits_max) = {
             let state = self.hub.state.lock();
             let (from, to) = (At::start_of(state.ring.from()), At::end_of(Revision::MAX));
             // A session is served alone in its turn, because other watchers would use up the cost of the walk.
-            match state.next_turn(&mut self.ring_turns, from, to) {
+            let members = match state.next_turn(&mut self.ring_turns, from, to) {
                 Some((session, _)) => state.members(&[session], from, to),
                 None => state.members(&state.ready(), from, to),
-            }
+            };
+            // A walk ends only between two revisions, so this limits the cost of its last one.
+            (members, visits_max(&state.memory).min(2 * WALK_COST_MAX))
         };
         let Some(first) = members.iter().map(|member| member.from).min() else { return Ok(false) };
-        let mut group = Group::new(members);
+        let mut group = Group::new(members, visits_max);
         let mut guard = self.hub.state.lock();
         let state = &mut *guard;
         let mut next = At::start_of(state.revision + 1);
@@ -166,7 +196,7 @@ impl CatchUpReader {
         let mut takers = Vec::new();
         for event in state.ring.since(first) {
             let main = event.row.at.main;
-            if main > last && cost >= WALK_COST_MAX {
+            if main > last && cost + group.all_visits >= WALK_COST_MAX {
                 next = At::start_of(main);
                 break;
             }
@@ -174,11 +204,11 @@ impl CatchUpReader {
             let with_prev = group.takers(&event.row, &mut takers);
             let before = event.size();
             if with_prev && event.keep_prev(|row| self.hub.view.previous(row))? {
-                cost += LOOKUP_COST;
+                cost += LOOKUP_COST + ((event.size() - before) >> 10);
                 grown += event.size() - before;
             }
             group.add(event, &takers);
-            cost += 1 + takers.len();
+            cost += 1;
             takers.clear();
         }
         let complete = At::start_of(state.ring.from());
@@ -223,7 +253,7 @@ impl CatchUpReader {
             ready.sort_by_key(|(session, _)| Some(*session) != turn);
             state.members(&ready, from, next)
         };
-        let mut group = Group::new(members);
+        let mut group = Group::new(members, visits_max(&memory));
 
         let mut deliveries = Vec::new();
         for row in rows {
@@ -274,7 +304,7 @@ impl Hub {
 impl HubState {
     /// The sessions that have a watcher that is behind, and space in their queue.
     fn ready(&self) -> Vec<Ready> {
-        let sessions = self.behind.sessions().filter(|session| self.sessions[session].has_space());
+        let sessions = self.behind.sessions().filter(|session| self.sessions[session].has_space(&self.memory));
         sessions.map(|session| (session, self.unfinished.get(&session).map(|one| one.id))).collect()
     }
 
@@ -304,7 +334,7 @@ impl HubState {
     /// events (the ring or the log) may lack events before `complete`, so members whose place is below `complete` are
     /// skipped. Returns the queues to be woken.
     fn deliver(&mut self, group: Group, complete: At, next: At) -> Vec<Arc<Queue>> {
-        let mut staged = BTreeMap::<u64, StagedEvents>::new();
+        let mut staging = Staging::new(&self.memory);
         let mut finished = Vec::new();
         for (Member { key, from, options }, mut events) in group.members.into_iter().zip(group.found) {
             let Some(watcher) = self.watchers.get_mut(&key) else { continue };
@@ -323,8 +353,11 @@ impl HubState {
                 Item::Events { watcher: key.id, options, events, caught_up, unfinished }
             };
             let ends = from.main < next.main && self.unfinished.get(&key.session).is_some_and(|one| one.id == key.id);
-            let staged = staged.entry(key.session).or_default();
-            staged.bytes += events.iter().chain(&part).map(|event| event.size()).sum::<usize>();
+            let (staged, count) = (staging.of(key.session), events.len() + part.len());
+            if count > 0 {
+                let bytes = events.iter().chain(&part).map(|event| event.size()).sum();
+                staged.charge(&self.sessions[&key.session], bytes, ITEM_BYTES + count * PLACE_BYTES);
+            }
             if ends || !events.is_empty() {
                 staged.items.push(item(events, false));
             }
@@ -344,7 +377,7 @@ impl HubState {
                 if reached.main > self.revision { SyncState::Synced } else { SyncState::Behind(reached) },
             );
         }
-        let woken = self.queue(staged);
+        let woken = self.queue(staging);
         finished.into_iter().for_each(|key| self.release(key));
         woken
     }

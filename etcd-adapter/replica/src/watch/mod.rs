@@ -5,6 +5,7 @@
 //! (backpressure). A watcher whose session does not keep up falls behind, and so does one that begins in the past. The
 //! catch-up reader ([`CatchUpReader`]) reads the missed events for all such watchers together. No slow client holds up
 //! apply. A revision with very many changes is not queued at all: every watcher of its keys falls behind.
+//! `staging.rs` limits what many watchers can make of one event.
 //!
 //! These must never happen: a watch gets an event twice or not at all, a revision is split over two responses, progress
 //! is reported before the events that it covers, or progress goes back.
@@ -18,6 +19,7 @@ mod queue;
 mod ring;
 mod rotation;
 mod session;
+mod staging;
 #[cfg(test)]
 mod tests;
 
@@ -34,9 +36,10 @@ pub use event::{Event, Frame};
 use intervals::Intervals;
 pub use intervals::Keys;
 pub use queue::Item;
-use queue::{QUEUE_BYTES_MAX, Queue};
+use queue::Queue;
 use ring::Ring;
 pub use session::{CreateResult, Session};
+use staging::Staging;
 
 use crate::view::{ReadError, View};
 use etcd_state::mvcc::{At, Key, Revision, Row};
@@ -177,15 +180,6 @@ struct UnfinishedRevision {
     waiting: Vec<Item>,
 }
 
-/// Events that enter the queue of one session together, so that no revision is ever split.
-#[derive(Default)]
-struct StagedEvents {
-    items: Vec<Item>,
-    /// A part of a large revision. It is queued after `items`, because the next part must follow it directly.
-    last: Option<Item>,
-    bytes: usize,
-}
-
 /// A group of whole revisions within one call of [`Hub::publish`]. The groups are in revision order.
 enum Part {
     /// Changes of any number of revisions.
@@ -224,12 +218,12 @@ impl Hub {
     pub fn publish(&self, rows: Vec<Row>, revision: Revision) -> Result<(), ReadError> {
         let parts = self.parts(rows);
         let mut state = self.state.lock();
-        let mut staged = BTreeMap::new();
+        let mut staging = Staging::new(&state.memory);
         for part in parts {
             let rows = match part {
                 Part::Rows(rows) => rows,
                 Part::Large { revision, keys } => {
-                    state.pass_over(revision, &keys, &mut staged);
+                    state.pass_over(revision, &keys, &mut staging);
                     continue;
                 }
             };
@@ -240,12 +234,12 @@ impl Hub {
                     "an event of revision {main} is not in ({before}, {revision}]"
                 );
                 let event = Event::new(row, &state.memory);
-                let with_prev = state.hand_out(&event, &mut staged);
+                let with_prev = state.hand_out(&event, &mut staging);
                 if !with_prev.is_empty() {
                     let before = event.size();
                     event.keep_prev(|row| self.view.previous(row))?;
                     let more = event.size() - before;
-                    with_prev.iter().for_each(|session| staged.entry(*session).or_default().bytes += more);
+                    with_prev.iter().for_each(|session| staging.of(*session).charge(&state.sessions[session], more, 0));
                 }
                 state.ring.push(event);
             }
@@ -253,7 +247,7 @@ impl Hub {
         let before = std::mem::replace(&mut state.revision, revision);
         // Apply passes the view's revision, which never goes back, and from which the hub has started.
         assert!(before <= revision, "progress must not go back: {revision} after {before}");
-        let mut woken = state.queue(staged);
+        let mut woken = state.queue(staging);
         // Progress comes after the events that it covers.
         for (keys, seen) in std::mem::take(&mut state.awaited) {
             state.report_progress(&keys, seen, &mut woken);
@@ -350,7 +344,7 @@ impl HubState {
     /// Adds an event to `staged` for every synced watcher that wants it. If the session cannot take more events, the
     /// watcher falls behind instead. Returns the sessions that also want the key's previous version. The list may
     /// contain duplicates.
-    fn hand_out(&mut self, event: &Arc<Event>, staged: &mut BTreeMap<u64, StagedEvents>) -> Vec<u64> {
+    fn hand_out(&mut self, event: &Arc<Event>, staging: &mut Staging) -> Vec<u64> {
         let HubState { synced, watchers, sessions, unfinished, .. } = self;
         let main = event.row.at.main;
         let mut full = Vec::new();
@@ -360,31 +354,30 @@ impl HubState {
             // `set_sync_state` changes both together, whatever a client requests. A watcher that is behind would get
             // this event a second time from the catch-up reader.
             assert_eq!(watcher.sync_state, SyncState::Synced, "a watcher in `synced` is not synced");
+            if !staging.visit(key.session) {
+                full.push(key);
+                return;
+            }
             if !watcher.options.wants(&event.row) {
                 return;
             }
-            let staged = staged.entry(key.session).or_default();
-            let has_space = staged.bytes + sessions[&key.session].bytes() < QUEUE_BYTES_MAX
-                && (unfinished.is_empty() || !unfinished.contains_key(&key.session));
-            // Once a watcher has one event of a revision, it gets the rest too, even if the queue is full.
-            if has_space || watcher.handed == main {
+            let gets_parts = !unfinished.is_empty() && unfinished.contains_key(&key.session);
+            if !gets_parts && staging.add(key, watcher, &sessions[&key.session], event) {
                 watcher.handed = main;
                 if watcher.options.wants_prev(main) && with_prev.last() != Some(&key.session) {
                     with_prev.push(key.session);
                 }
-                staged.bytes += event.size();
-                staged.join(key.id, &watcher.options, event.clone());
             } else {
                 full.push(key);
             }
         });
-        self.fall_behind(full, main, staged);
+        self.fall_behind(full, main, staging);
         with_prev
     }
 
     /// Skips a revision that is too large to be queued. Every synced watcher of one of its keys falls behind, and gets
     /// the revision from the store.
-    fn pass_over(&mut self, revision: Revision, keys: &[Key], staged: &mut BTreeMap<u64, StagedEvents>) {
+    fn pass_over(&mut self, revision: Revision, keys: &[Key], staging: &mut Staging) {
         let wants = |watcher: &Watcher| {
             let WatchOptions { keys: range, from, .. } = &*watcher.options;
             let first = keys.partition_point(|key| key[..] < range.start[..]);
@@ -392,16 +385,24 @@ impl HubState {
         };
         let synced = self.watchers.iter().filter(|(_, watcher)| watcher.sync_state == SyncState::Synced);
         let wanting: Vec<_> = synced.filter(|(_, watcher)| wants(watcher)).map(|(key, _)| *key).collect();
-        self.fall_behind(wanting, revision, staged);
+        self.fall_behind(wanting, revision, staging);
         self.ring.restart(revision + 1);
     }
 
     /// Marks these synced watchers as behind: they were handed everything before `revision`, and need the rest.
-    fn fall_behind(&mut self, watchers: Vec<WatcherKey>, revision: Revision, staged: &mut BTreeMap<u64, StagedEvents>) {
+    fn fall_behind(&mut self, watchers: Vec<WatcherKey>, revision: Revision, staging: &mut Staging) {
         for key in watchers {
-            self.set_back(key, At::start_of(revision));
-            // Stage an empty item list, so that the watcher's session is woken.
-            staged.entry(key.session).or_default();
+            let (watcher, staged) = (&self.watchers[&key], staging.of(key.session));
+            if watcher.handed == revision {
+                staged.taken_back.insert(key.id, revision);
+            }
+            // A watcher that begins in the future needs nothing before that, so no compaction must end it.
+            let (from, newest_only) = (revision.max(watcher.options.from), watcher.options.newest_only);
+            self.set_back(key, At::start_of(from));
+            if newest_only {
+                self.set_sync_state(key, SyncState::Ended);
+                staging.paused.push(key);
+            }
         }
     }
 
@@ -420,12 +421,12 @@ impl HubState {
     }
 
     /// Queues what is staged, and returns the queues to be woken.
-    fn queue(&mut self, staged: BTreeMap<u64, StagedEvents>) -> Vec<Arc<Queue>> {
-        let mut woken = Vec::with_capacity(staged.len());
-        for (session, StagedEvents { mut items, last, bytes }) in staged {
+    fn queue(&mut self, staging: Staging) -> Vec<Arc<Queue>> {
+        staging.paused.into_iter().for_each(|key| self.set_sync_state(key, SyncState::Synced));
+        let mut woken = Vec::with_capacity(staging.sessions.len());
+        for (session, staged) in staging.sessions {
             let queue = &self.sessions[&session];
-            items.extend(last);
-            queue.push_all(items, bytes);
+            staged.push_to(queue, &self.memory);
             woken.push(queue.clone());
         }
         woken
@@ -535,21 +536,5 @@ impl HubState {
             None => queue.push(item),
         }
         queue.wake();
-    }
-}
-
-impl StagedEvents {
-    /// Adds an event to the last item if that item holds events of the same watcher, and otherwise to a new item.
-    fn join(&mut self, id: i64, options: &Arc<WatchOptions>, event: Arc<Event>) {
-        match self.items.last_mut() {
-            Some(Item::Events { watcher, events, .. }) if *watcher == id => events.push(event),
-            _ => self.items.push(Item::Events {
-                watcher: id,
-                options: options.clone(),
-                events: vec![event],
-                caught_up: None,
-                unfinished: false,
-            }),
-        }
     }
 }

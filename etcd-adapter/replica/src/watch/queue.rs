@@ -5,9 +5,10 @@
 //! other kind of item.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 
+use etcd_http2::memory::{Pool, PoolShare};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -16,6 +17,13 @@ use etcd_state::mvcc::{At, Revision};
 
 /// Bytes of events that one session may have queued. Beyond that its watchers fall behind.
 pub const QUEUE_BYTES_MAX: usize = 4 << 20;
+/// Bytes that the lists of one session's queued events may always take, however full the memory budget is. That is
+/// enough for a few hundred events of one watcher.
+pub const LISTS_BYTES_MIN: usize = 4 << 10;
+
+/// What items are charged until they are sent: their lists in the memory budget, and all their bytes in the limit of
+/// the session's tenant.
+pub type Charged = [Option<PoolShare>; 2];
 
 /// One message for the client of a stream. Items are sent in order.
 #[derive(Debug, Clone)]
@@ -71,16 +79,21 @@ impl Item {
     }
 }
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct Queue {
     content: Mutex<Content>,
     bytes: AtomicUsize,
+    /// A copy of the bytes that the lists in `content` are charged.
+    lists_bytes: AtomicUsize,
+    /// The limit that this session shares with the other sessions of its tenant, if it belongs to one.
+    pub tenant: OnceLock<Arc<Pool>>,
     wake: Notify,
 }
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct Content {
     items: Vec<Item>,
+    charged: Charged,
     missed: bool,
     awaited: bool,
     /// The stream has taken a part of a revision whose rest was not queued yet.
@@ -88,9 +101,9 @@ struct Content {
 }
 
 /// The items and flags that a stream takes from its queue.
-#[derive(Debug)]
 pub struct Taken {
     pub items: Vec<Item>,
+    pub charged: Charged,
     /// Events for a `newest_only` watcher were dropped.
     pub missed: bool,
     /// The catch-up reader waits for space in this queue.
@@ -122,8 +135,17 @@ impl Queue {
         items.extend(of.into_iter().map(|watcher| Item::Progress { watcher, revision: upto }));
     }
 
-    pub fn push_all(&self, more: Vec<Item>, bytes: usize) {
-        let items = &mut self.content.lock().items;
+    pub fn push_all(&self, more: Vec<Item>, bytes: usize, more_charged: Charged) {
+        let mut content = self.content.lock();
+        let Content { items, charged, .. } = &mut *content;
+        for (held, more) in charged.iter_mut().zip(more_charged) {
+            match (held, more) {
+                (Some(held), Some(more)) => held.absorb(more),
+                (held @ None, more) => *held = more,
+                (Some(_), None) => {}
+            }
+        }
+        self.lists_bytes.store(charged[0].as_ref().map_or(0, PoolShare::bytes), Ordering::Relaxed);
         // Update the count under the lock, because `take` resets it to zero.
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
         if items.is_empty() {
@@ -142,10 +164,19 @@ impl Queue {
         self.bytes.load(Ordering::Relaxed)
     }
 
+    /// The limit on [`Queue::bytes`]. It is 0 while the session's tenant holds all that it may.
+    pub fn bytes_max(&self) -> usize {
+        self.tenant.get().map_or(QUEUE_BYTES_MAX, |tenant| tenant.share().min(QUEUE_BYTES_MAX))
+    }
+
+    pub fn lists_bytes(&self) -> usize {
+        self.lists_bytes.load(Ordering::Relaxed)
+    }
+
     /// Whether the catch-up reader may queue more. If not, the stream wakes the reader after it has emptied the queue.
-    pub fn has_space(&self) -> bool {
+    pub fn has_space(&self, memory: &Pool) -> bool {
         let mut content = self.content.lock();
-        content.awaited = self.bytes() >= QUEUE_BYTES_MAX;
+        content.awaited = self.bytes() >= self.bytes_max() || self.lists_bytes() >= LISTS_BYTES_MIN.max(memory.share());
         !content.awaited
     }
 
@@ -191,19 +222,27 @@ impl Queue {
             }
             Item::Created { .. } | Item::Refused { .. } => true,
         });
-        self.bytes.store(0, Ordering::Relaxed);
+        content.items.shrink_to_fit();
+        self.reset(&mut content);
         dropped
+    }
+
+    /// Counts the queue as empty, and returns what it was charged.
+    fn reset(&self, content: &mut Content) -> Charged {
+        self.bytes.store(0, Ordering::Relaxed);
+        self.lists_bytes.store(0, Ordering::Relaxed);
+        std::mem::take(&mut content.charged)
     }
 
     pub fn take(&self) -> Taken {
         let mut content = self.content.lock();
-        self.bytes.store(0, Ordering::Relaxed);
+        let charged = self.reset(&mut content);
         let items = std::mem::take(&mut content.items);
         if let Some(last) = items.last() {
             content.unfinished = last.is_unfinished();
         }
         let (missed, awaited) = (std::mem::take(&mut content.missed), std::mem::take(&mut content.awaited));
-        Taken { items, missed, awaited }
+        Taken { items, charged, missed, awaited }
     }
 }
 
@@ -218,7 +257,7 @@ mod tests {
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 for _ in 0..ITEMS {
-                    queue.push_all(vec![Item::Canceled { watcher: 1, revision: 1 }], 1);
+                    queue.push_all(vec![Item::Canceled { watcher: 1, revision: 1 }], 1, Charged::default());
                 }
             });
             let mut taken = 0;

@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
+use etcd_http2::memory::Pool;
 use parking_lot::MutexGuard;
 
-use super::queue::{Item, Queue, Taken};
+use super::queue::{Charged, Item, Queue, Taken};
 use super::{Hub, HubState, SyncState, WatchOptions, Watcher, WatcherKey};
 use etcd_state::mvcc::At;
 
@@ -44,6 +45,11 @@ impl Session {
         if !user.is_empty() {
             self.hub.state.lock().users.insert(self.number, user);
         }
+    }
+
+    /// Charges the session's events to this pool from now on. Its watchers fall behind while the pool is full.
+    pub fn set_tenant(&self, events: Arc<Pool>) {
+        let _ = self.queue.tenant.set(events);
     }
 
     fn key(&self, id: i64) -> WatcherKey {
@@ -140,11 +146,22 @@ impl Session {
 
     /// Takes the queued items. Also returns whether events for a `newest_only` watcher were dropped.
     pub fn take_newest(&self) -> (Vec<Item>, bool) {
-        let Taken { items, missed, awaited } = self.queue.take();
-        if awaited {
+        let Taken { items, missed, .. } = self.take_all();
+        (items, missed)
+    }
+
+    /// Takes the queued items, with their charge. The caller must keep the charge until it has sent them.
+    pub fn take_charged(&self) -> (Vec<Item>, Charged) {
+        let Taken { items, charged, .. } = self.take_all();
+        (items, charged)
+    }
+
+    fn take_all(&self) -> Taken {
+        let taken = self.queue.take();
+        if taken.awaited {
             self.hub.reader.notify_one();
         }
-        (items, missed)
+        taken
     }
 
     fn own<'a>(&self, state: &'a HubState) -> impl Iterator<Item = (&'a WatcherKey, &'a Watcher)> + use<'a> {

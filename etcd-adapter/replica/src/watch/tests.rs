@@ -1,11 +1,14 @@
 //! Tests of the hub, its sessions and the catch-up reader.
 
+mod limits;
+
 use bytes::Bytes;
 use parking_lot::RwLock;
 use proptest::prelude::*;
 use proto::Position;
 
 use super::catch_up::ReadRound;
+use super::queue::QUEUE_BYTES_MAX;
 use super::*;
 use crate::store::{Batch, Memory, Origin, Staged, Store};
 use crate::view::{Published, View};
@@ -472,6 +475,7 @@ proptest! {
         acts in proptest::collection::vec(act(), 1..80),
         memory in prop_oneof![Just(4 << 20), Just(usize::MAX)],
         piece in prop_oneof![Just(1), Just(1000), Just(1 << 20)],
+        tenant in prop_oneof![Just(600), Just(5000), Just(usize::MAX)],
     ) {
         let mut world = World::new(Pool::new(memory));
         world.reader.piece_bytes = piece..=piece;
@@ -482,6 +486,9 @@ proptest! {
             unfinished: None,
         };
         let mut clients: Vec<_> = (0..3).map(client).collect();
+        // Under a small limit, these two often fall behind within a revision.
+        let tenant = Pool::new(tenant);
+        clients[1..].iter().for_each(|client| client.session.set_tenant(tenant.clone()));
         for act in acts {
             let newest = world.view.revision();
             match act {

@@ -12,10 +12,10 @@
 
 use std::collections::BTreeMap;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use etcd_http2::memory::{Charge, Pool, PoolShare, READ_TIMEOUT, ResponseMemory, Sending};
+use etcd_http2::memory::{Charge, Pool, PoolShare, READ_TIMEOUT, ResponseMemory, Sending, Tenant};
 use etcd_replica::auth::Credentials;
 use etcd_replica::process::drain::Drain;
 use etcd_replica::watch::{CreateResult, Event, Frame, Item, Keys, Session, WatchOptions};
@@ -34,7 +34,7 @@ use tonic::{Code, Status};
 
 use super::leadership::require_leader;
 use super::status::{self, COMPACTED};
-use super::watch_body::{self, Responses};
+use super::watch_body::{self, Counted, Responses};
 use super::{Shared, drain_of};
 use etcd_state::command::Caller;
 use etcd_state::mvcc::{Revision, State};
@@ -59,7 +59,7 @@ const LIVE_MAX: usize = 4;
 const REQUESTS_MAX: usize = 64;
 /// Memory overhead of a watcher in bytes, in addition to its keys.
 const WATCHER_BYTES: usize = 512;
-/// Memory in bytes that the watchers of a stream may always use, even if the budget is exhausted.
+/// Memory in bytes that the watchers of a stream, or of a tenant, may always use, even if the budget is exhausted.
 const FEW_WATCHERS_BYTES: usize = 4 << 10;
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
@@ -86,7 +86,7 @@ impl WatchService {
         let stream = Stream {
             session: Session::open(&shared.replica.hub),
             watchers_memory: [&shared.memory.watchers, &shared.memory.watches].map(|pool| pool.count(0)),
-            root_memory: None,
+            user_memory: None,
             shared,
             outbound,
             watchers: BTreeMap::new(),
@@ -108,7 +108,7 @@ impl WatchService {
 
 /// A queued response, with its share of the queue's byte limit and its share of the memory budget. Both shares are held
 /// until the client reads the response.
-type QueuedResponse = (Result<Frame, Status>, OwnedSemaphorePermit, PoolShare);
+type QueuedResponse = (Result<Frame, Status>, OwnedSemaphorePermit, Counted);
 
 /// The bounded queue of responses to the client.
 #[derive(Clone)]
@@ -116,6 +116,8 @@ struct Outbound {
     queue: mpsc::Sender<QueuedResponse>,
     byte_permits: Arc<Semaphore>,
     memory: Arc<Pool>,
+    /// Set if a user without the role `root` created the stream's first watcher.
+    tenant: Arc<OnceLock<Arc<Tenant>>>,
     sending: Arc<Sending>,
     /// Notified when a response is queued.
     queued: Arc<Notify>,
@@ -127,7 +129,8 @@ impl Outbound {
         let (queue, queued) = mpsc::channel(OUTBOUND_MAX);
         let byte_permits = Arc::new(Semaphore::new(OUTBOUND_BYTES_MAX));
         let responses = ReceiverStream::new(queued).map(|(response, _, counted): QueuedResponse| (response, counted));
-        (Outbound { queue, byte_permits, memory, sending, queued: Arc::default() }, responses.boxed())
+        let (tenant, queued) = Default::default();
+        (Outbound { queue, byte_permits, memory, tenant, sending, queued }, responses.boxed())
     }
 
     /// Queues a response. Waits until the queue has space for it.
@@ -136,18 +139,20 @@ impl Outbound {
         let bytes = u32::try_from(bytes).expect("at most OUTBOUND_BYTES_MAX");
         let byte_permits =
             self.byte_permits.clone().acquire_many_owned(bytes).await.expect("the semaphore is never closed");
-        let counted = self.memory.count(bytes as usize);
+        let of_tenant = self.tenant.get().map(|tenant| tenant.events.count(bytes as usize));
+        let counted = (self.memory.count(bytes as usize), of_tenant);
         self.queue.send((response, byte_permits, counted)).await.map_err(|_| End::Gone)?;
         self.queued.notify_one();
         Ok(())
     }
 
     /// Returns once three conditions hold: responses are queued, the client has read nothing for [`READ_TIMEOUT`], and
-    /// the memory pool of all watches is full. The stream must then end, even if it has no further response to queue,
-    /// because its queued responses hold memory that all other watches wait for. The client loses no events, because it
-    /// can watch again from the revision at which it stopped reading.
+    /// the memory pool of all watches, or of the stream's tenant, is full. The stream must then end, even if it has no
+    /// further response to queue, because its queued responses hold memory that other watches wait for. The client
+    /// loses no events, because it can watch again from the revision at which it stopped reading.
     async fn stuck(&self) {
         let is_waiting = || self.queue.capacity() < OUTBOUND_MAX;
+        let is_full = || self.memory.is_full() || self.tenant.get().is_some_and(|tenant| tenant.events.share() == 0);
         loop {
             self.queued.notified().await;
             // Check once per `READ_TIMEOUT`, and only while responses are queued, so that an idle stream needs no
@@ -158,7 +163,7 @@ impl Outbound {
                 if !is_waiting() {
                     break;
                 }
-                if waited && self.memory.is_full() && self.sending.taken() == taken {
+                if waited && is_full() && self.sending.taken() == taken {
                     self.sending.give_up();
                     return;
                 }
@@ -190,8 +195,8 @@ struct Stream {
     /// Memory of this stream's watchers. It is charged to two pools of the budget: `watchers`, which counts only
     /// watchers, and `watches`, which counts watchers and events.
     watchers_memory: [PoolShare; 2],
-    /// The same memory in the pool `root_watchers`, if root created the stream's first watcher.
-    root_memory: Option<PoolShare>,
+    /// The same memory in the pool `root_watchers`, or in the pool of a tenant, if a user created the first watcher.
+    user_memory: Option<PoolShare>,
     /// Number of progress requests that still need an answer. Answering needs a check that all watchers of the stream
     /// are up to date, so the requests are collected and share one check.
     progress_requests: usize,
@@ -292,7 +297,7 @@ impl Stream {
                 // watcher may have the same id.
                 let was_there = self.session.cancel(request.watch_id);
                 if was_there && let Some(local) = self.watchers.remove(&request.watch_id) {
-                    self.watchers_memory.iter().chain(&self.root_memory).for_each(|share| share.remove(local.bytes));
+                    self.watchers_memory.iter().chain(&self.user_memory).for_each(|share| share.remove(local.bytes));
                 }
             }
             Some(RequestUnion::ProgressRequest(_)) => {
@@ -321,9 +326,8 @@ impl Stream {
         }
         match self.may_watch(&request).await {
             Ok(caller) => {
-                let is_root = |state: &State| !caller.user.is_empty() && state.auth().check_root(&caller).is_ok();
-                if self.watchers.is_empty() && self.shared.replica.view.with_state(is_root) {
-                    self.root_memory = Some(self.shared.memory.root_watchers.count(0));
+                if self.user_memory.is_none() && self.watchers.is_empty() && !caller.user.is_empty() {
+                    self.charge_to(&caller);
                 }
                 self.session.set_user(caller.user);
             }
@@ -343,9 +347,7 @@ impl Stream {
             self.session.refuse(EMPTY_RANGE);
             return Ok(());
         };
-        let bytes_of_all = self.watchers_memory[0].bytes() + bytes;
-        let root_share = self.root_memory.as_ref().map_or(0, |_| self.shared.memory.root_watchers.share());
-        if bytes_of_all > FEW_WATCHERS_BYTES.max(self.shared.memory.watchers.share()).max(root_share) {
+        if !self.has_memory_for_watcher(bytes) {
             self.session.refuse(status::TOO_MANY_REQUESTS.1);
             return Ok(());
         }
@@ -362,10 +364,34 @@ impl Stream {
             CreateResult::Duplicate => self.session.refuse(DUPLICATE_ID),
             CreateResult::Watcher(id) => {
                 self.watchers.insert(id, Local { progress: request.progress_notify, sent: false, bytes });
-                self.watchers_memory.iter().chain(&self.root_memory).for_each(|share| share.add(bytes));
+                self.watchers_memory.iter().chain(&self.user_memory).for_each(|share| share.add(bytes));
             }
         }
         Ok(())
+    }
+
+    /// Counts the stream's memory for this user from now on.
+    fn charge_to(&mut self, caller: &Caller) {
+        let memory = &self.shared.memory;
+        let pool = if self.shared.is_tenant(caller) {
+            let tenant = self.outbound.tenant.get_or_init(|| memory.tenants.of(&caller.user));
+            self.session.set_tenant(tenant.events.clone());
+            &tenant.watchers
+        } else {
+            &memory.root_watchers
+        };
+        self.user_memory = Some(pool.count(0));
+    }
+
+    /// Whether one more watcher stays within a fair share. All streams of a tenant have one share together.
+    fn has_memory_for_watcher(&self, bytes: usize) -> bool {
+        let (memory, of_stream) = (&self.shared.memory, self.watchers_memory[0].bytes());
+        let (held, root_share) = match (self.outbound.tenant.get(), &self.user_memory) {
+            (Some(tenant), _) => (tenant.watchers.held(), 0),
+            (None, Some(_)) => (of_stream, memory.root_watchers.share()),
+            (None, None) => (of_stream, 0),
+        };
+        held + bytes <= FEW_WATCHERS_BYTES.max(memory.watchers.share()).max(root_share)
     }
 
     /// Checks that the client may read the keys that it wants to watch.
@@ -389,7 +415,8 @@ impl Stream {
     async fn pump_unmeasured(&mut self) -> Result<(), End> {
         self.answer_progress_requests();
         let mut live = Live::new();
-        for item in self.session.take() {
+        let (items, _charged) = self.session.take_charged();
+        for item in items {
             self.unfinished = item.is_unfinished();
             match item {
                 Item::Events { watcher, options, events, caught_up: None, .. } => {

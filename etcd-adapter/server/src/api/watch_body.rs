@@ -26,8 +26,10 @@ const CHUNK_BYTES: usize = 32 << 10;
 /// A response above this many bytes needs a reservation. Smaller ones count only against the connection's share.
 const UNRESERVED_BYTES_MAX: usize = 128 << 10;
 
-/// The responses of a stream, each with its share of the memory for events.
-pub type Responses = BoxStream<'static, (Result<Frame, Status>, PoolShare)>;
+/// A response's share of the memory for events, and of its tenant's limit.
+pub type Counted = (PoolShare, Option<PoolShare>);
+/// The responses of a stream.
+pub type Responses = BoxStream<'static, (Result<Frame, Status>, Counted)>;
 
 /// Ends the stream when its reservation is evicted.
 struct GiveUp(Arc<Sending>);
@@ -81,7 +83,7 @@ pub fn body(mut responses: Responses, charges: Charges, sending: Arc<Sending>) -
 }
 
 /// `_counted` keeps the events counted during the wait.
-async fn encode_large(frame: Frame, _counted: PoolShare, charge: Charge) -> Result<Bytes, Status> {
+async fn encode_large(frame: Frame, _counted: Counted, charge: Charge) -> Result<Bytes, Status> {
     charge.reserve(frame.encoded_len()).await;
     let mut message = Vec::new();
     write_message(&frame, &mut message)?;
@@ -104,7 +106,7 @@ mod tests {
         let budget = Budget::new(12 * MIB);
         let stream = || {
             let frame = Frame { events: vec![vec![0; MIB].into()], ..Default::default() };
-            let responses = futures::stream::iter([(Ok(frame), budget.watches.count(MIB))]).boxed();
+            let responses = futures::stream::iter([(Ok(frame), (budget.watches.count(MIB), None))]).boxed();
             let sending = Arc::<Sending>::default();
             (body(responses, budget.watch_copies.charges(None), sending.clone()), sending)
         };

@@ -35,11 +35,17 @@ impl Shared {
                 if state.auth().check_root(&caller).is_ok() {
                     charges.set_rank(Rank::Root);
                 } else if state.auth().check_exists(&caller).is_ok() {
-                    charges.set_rank(Rank::Tenant);
+                    charges.set_rank(Rank::Tenant(self.memory.tenants.of(&caller.user)));
                 }
             });
         }
         Ok(caller)
+    }
+
+    /// Whether authentication is enabled, and the caller lacks the role `root`.
+    pub(in crate::api) fn is_tenant(&self, caller: &Caller) -> bool {
+        let view = &self.replica.view;
+        view.has_auth() && view.with_state(|state| state.auth().check_root(caller).is_err())
     }
 
     /// Identifies the client, and checks a permission against the replicated state. If the call reads data afterwards,
