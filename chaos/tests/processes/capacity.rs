@@ -6,7 +6,10 @@ use std::process::{Command, Stdio};
 use etcd_replica::partitions::{KUBERNETES_KEY, TABLE_KEY};
 use local_cluster::{Adapter, Client, Deployment, get, sibling_program};
 use proto::etcd::auth_client::AuthClient;
-use proto::etcd::{AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest};
+use proto::etcd::lease_client::LeaseClient;
+use proto::etcd::{
+    AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, AuthenticateRequest, LeaseGrantRequest,
+};
 
 use crate::support::{TIMEOUT, metric_value, wait_until};
 
@@ -55,7 +58,7 @@ async fn only_a_valid_and_current_table_replaces_the_table() {
     assert_has(&run_with(adapter, "partitions set -", &edited).unwrap(), "already");
     run(adapter, "partitions put acme 4KiB").unwrap();
     assert_has(&run_with(adapter, "partitions set -", &edited).unwrap_err(), "has changed since");
-    assert_has(&stored(&mut client).await.unwrap(), "/registry/events/\n# a tenant\nacme 4KiB /acme/\n");
+    assert_has(&stored(&mut client).await.unwrap(), "/registry/*.*/\n# a tenant\nacme 4KiB /acme/\n");
 
     client.put("/acme/large", vec![0; 4096]).await.unwrap();
     let shown = run(adapter, "partitions").unwrap();
@@ -148,7 +151,13 @@ async fn with_authentication_only_root_sees_partitions_and_usage() {
 
     assert_has(&run(adapter, "partitions put acme 1MiB /acme/ --user=alice:secret").unwrap_err(), "--user root");
     run(adapter, "partitions put acme 1MiB /acme/ --user=root:secret").unwrap();
-    assert_has(&run(adapter, "partitions --user=root:secret").unwrap(), "acme");
+    let login = AuthenticateRequest { name: "alice".into(), password: "secret".into() };
+    let mut grant = tonic::Request::new(LeaseGrantRequest { id: 0, ttl: 600 });
+    grant.metadata_mut().insert("token", auth.authenticate(login).await.unwrap().into_inner().token.parse().unwrap());
+    LeaseClient::new(deployment.client(0).channel).lease_grant(grant).await.unwrap();
+    let shown = run(adapter, "partitions --user=root:secret").unwrap();
+    assert_has(&shown, "acme");
+    assert_has(&shown, "the most leases: alice 1.");
     assert_has(&run(adapter, "usage / --user=alice:secret").unwrap_err(), "role root");
     assert_has(&run(adapter, "usage / --user=root:secret").unwrap(), "/etcd-adapter/");
     for address in [adapter.endpoint(), adapter.metrics_endpoint()] {

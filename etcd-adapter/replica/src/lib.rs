@@ -63,7 +63,7 @@ use etcd_state::command::{AlarmAction, AlarmKind, Command};
 use etcd_state::mvcc::Alarm;
 use lease_clock::LeaseClock;
 use linearizable::ReadConfirmation;
-use partitions::Partitions;
+use partitions::{Partitions, Quotas};
 use proposal::Proposer;
 use record::Record;
 use snapshot::Snapshots;
@@ -96,6 +96,7 @@ pub struct Replica {
     pub view: View,
     pub proposer: Proposer,
     pub partitions: Partitions,
+    pub quotas: Quotas,
     pub reads: ReadConfirmation,
     pub hub: Hub,
     pub snapshots: Snapshots,

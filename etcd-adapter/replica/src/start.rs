@@ -23,7 +23,7 @@ use super::lease_clock::LeaseClock;
 use super::linearizable::ReadConfirmation;
 use super::name::{self, Identity};
 use super::nodes::Nodes;
-use super::partitions::{Defaults, Partitions, Refresh};
+use super::partitions::{Defaults, Partitions, Quotas, Refresh};
 use super::periodic_tasks::{
     auto_compact, auto_disarm, flush_without_journal, raise_level, run_lease_clock, trim_applied, watch_journal,
     watch_quota, watch_store_space,
@@ -234,6 +234,8 @@ impl Replica {
             let mut apply_status = apply_status.lock();
             apply_status.last_term = apply_status.last_term.max(tail.term);
         }
+        let quota_bytes = config.limits.quota_bytes;
+        let quotas = Quotas { view: view.clone(), partitions: partitions.clone(), quota_bytes };
         let replica = Replica {
             config: config.clone(),
             journal_key: boot::journal_key(description),
@@ -245,6 +247,7 @@ impl Replica {
             view,
             proposer,
             partitions,
+            quotas: quotas.clone(),
             snapshots: applier.snapshots.clone(),
             checkpoints: Arc::default(),
             leases: Arc::new(Mutex::new(LeaseClock::new(Instant::now(), config.silence))),
@@ -258,7 +261,7 @@ impl Replica {
             // The replay has passed everything that was committed before this start.
             served_before: Some(Position::NONE),
         };
-        (replica, proposals.measured_by(metrics.clone()))
+        (replica, proposals.measured_by(metrics.clone()).limited_by(quotas))
     }
 
     /// Makes apply notify the replica's parts. The returned value turns true once the member id is known.

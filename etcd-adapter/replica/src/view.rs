@@ -96,6 +96,7 @@ pub struct Published {
     pub applied: Position,
     pub compact_revision: Revision,
     pub logical_bytes: u64,
+    pub written_bytes: u64,
     pub learners: bool,
     /// Authentication is enabled.
     pub auth: bool,
@@ -110,6 +111,7 @@ impl Published {
             applied: state.applied(),
             compact_revision: state.compact_revision(),
             logical_bytes: state.logical_bytes(),
+            written_bytes: state.index().written_bytes(),
             learners: state.has_learners(),
             auth: state.auth().is_enabled(),
             term: state.term(),
@@ -129,6 +131,7 @@ struct Inner {
     /// A copy of the state's compact revision, so that most calls need no lock.
     compact_revision: AtomicI64,
     logical_bytes: AtomicU64,
+    written_bytes: AtomicU64,
     learners: AtomicBool,
     auth: AtomicBool,
     term: AtomicU64,
@@ -158,6 +161,7 @@ impl View {
             applied: AtomicU64::new(published.applied.0),
             compact_revision: AtomicI64::new(published.compact_revision),
             logical_bytes: AtomicU64::new(published.logical_bytes),
+            written_bytes: AtomicU64::new(published.written_bytes),
             learners: AtomicBool::new(published.learners),
             auth: AtomicBool::new(published.auth),
             term: AtomicU64::new(published.term),
@@ -178,6 +182,7 @@ impl View {
         assert!(revision >= self.revision(), "the revision must not go back: {revision} after {}", self.revision());
         assert!(applied >= self.applied(), "the position must not go back: {applied} after {}", self.applied());
         self.0.logical_bytes.store(published.logical_bytes, Ordering::Relaxed);
+        self.0.written_bytes.store(published.written_bytes, Ordering::Release);
         self.0.learners.store(published.learners, Ordering::Release);
         // Store this before the revision, so that a reader that sees protected data also sees that it must check
         // permissions.
@@ -222,6 +227,11 @@ impl View {
 
     pub fn logical_bytes(&self) -> u64 {
         self.0.logical_bytes.load(Ordering::Relaxed)
+    }
+
+    /// The published value of [`etcd_state::mvcc::Index::written_bytes`].
+    pub fn written_bytes(&self) -> u64 {
+        self.0.written_bytes.load(Ordering::Acquire)
     }
 
     /// Whether this member is a learner. Takes no lock while the cluster has no learners.

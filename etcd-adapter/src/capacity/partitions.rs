@@ -162,22 +162,27 @@ async fn show(connection: &Connection) -> anyhow::Result<()> {
     let now = sample(&client, &connection.endpoints).await?;
     let seconds = began.elapsed().as_secs_f64();
     let (earlier, later) = (counts(&before), counts(&now));
-    let Capacity { origin, tier, partitions, .. } = now.first().context("no endpoint is given")?;
+    let Capacity { origin, tier, partitions, leases, .. } = now.first().context("no endpoint is given")?;
     if !partitions.is_empty() {
         let heads = format!("{:>10} {:>10} {:>5} {:>10}", "BYTES", "QUOTA", "USED", "KEYS");
         println!("{heads} {:>10} {:>10}  PARTITION", "WRITES/S", "REFUSED/S");
-        for PartitionUsage { name, quota, is_essential, bytes, keys, .. } in partitions {
+        for PartitionUsage { name, quota, is_essential, is_full_of_history, bytes, keys, .. } in partitions {
             let (to, from) = (later[name.as_str()], earlier.get(name.as_str()).copied().unwrap_or_default());
             let [writes, refused] = [0, 1].map(|at| to[at].saturating_sub(from[at]) as f64 / seconds);
             let used = quota.map_or("-".into(), |quota| format!("{} %", bytes * 100 / quota.max(1)));
             let essential = if *is_essential { " (essential)" } else { "" };
             let full = if quota.is_some_and(|quota| *bytes >= quota) { " FULL" } else { "" };
+            let full = if *is_full_of_history { " FULL of history" } else { full };
             let (bytes, quota) = (size(*bytes), quota.map_or("no limit".into(), size));
             let rates = format!("{writes:>10.1} {refused:>10.1}");
             println!("{bytes:>10} {quota:>10} {used:>5} {keys:>10} {rates}  {name}{essential}{full}");
         }
         let names: Vec<_> = now.iter().map(|adapter| adapter.name.as_str()).collect();
         println!("BYTES counts all versions that are not compacted. Rates count the clients of {}.", names.join(", "));
+    }
+    if !leases.is_empty() {
+        let users: Vec<_> = leases.iter().map(|(user, count)| format!("{user} {count}")).collect();
+        println!("The users without the role root that have the most leases: {}.", users.join(", "));
     }
     println!("{origin}");
     if let Some(tier) = tier {

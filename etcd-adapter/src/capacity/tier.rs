@@ -74,6 +74,7 @@ async fn list(connection: &Connection) -> anyhow::Result<()> {
         let [memory, store, disk] = [tier.memory_bytes, tier.store_bytes, tier.disk_bytes].map(size);
         row(tier.name, [size(tier.bytes), objects, writes, watchers, memory, store, disk]);
     }
+    println!("Each partition may hold BYTES, but the needs assume that all partitions together hold no more.");
     let (client, _) = connection.open().await.context("the present use is unknown")?;
     for address in &connection.endpoints {
         let adapter = client.capacity(address).await.with_context(|| address.clone())?;

@@ -4,18 +4,21 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use etcd_state::command::{Command, DeleteRange, Op, Put, Txn};
-use etcd_state::mvcc::{At, KeyRange, Revision, State};
+use etcd_state::command::{Command, DeleteRange, LEASE_BYTES, Op, Put, Txn};
+use etcd_state::mvcc::{At, Revision, State};
 use parking_lot::{Mutex, RwLock};
 
-use super::lookup::Lookup;
+use super::lookup::{Lookup, Span};
 use super::table::{
     COMPACTOR_KEY, Definition, EVENTS, InvalidTable, KUBERNETES_KEY, OTHER, Quota, SYSTEM, TABLE_KEY, Table,
 };
 
-/// The least quota of `system`, in bytes: a million leases. A small default quota must not keep an API server from
+/// The least quota of `system`, in bytes: 200,000 leases. A small default quota must not keep an API server from
 /// getting a lease.
 const SYSTEM_QUOTA_MIN: u64 = 64 << 20;
+/// Bytes that the newest version of a key is taken to need beside its value, because the index does not sum up the
+/// lengths of keys. It is more than a key of Kubernetes needs.
+const KEY_BYTES: u64 = 256;
 
 /// The handle to the table in force. Cheap to clone.
 #[derive(Clone, Default)]
@@ -106,10 +109,10 @@ pub struct Partition {
     /// Empty for `system` and `other`.
     pub prefixes: Vec<String>,
     /// The keys that belong to it.
-    pub ranges: Vec<KeyRange>,
+    pub(super) spans: Vec<Span>,
     size: Mutex<Size>,
     /// Shared with the partition of the same name in earlier tables, so that a change of the table resets no counter.
-    counters: Arc<Counters>,
+    pub(super) counters: Arc<Counters>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -118,16 +121,47 @@ pub struct Size {
     pub bytes: u64,
     /// Live keys.
     pub keys: u64,
-    /// The revision at which the size was measured.
-    pub revision: Revision,
+    /// An estimate of the bytes that a compaction would free.
+    pub history_bytes: u64,
+    /// [`etcd_state::mvcc::Index::written_bytes`] when the measurement began.
+    pub written_bytes: u64,
+}
+
+impl Size {
+    /// Measures a partition in one step.
+    pub(super) fn of(partition: &Partition, state: &State) -> Size {
+        let mut size = Size::begin(partition, state);
+        for span in &partition.spans {
+            size.add(span, state);
+        }
+        size
+    }
+
+    /// The size before any span is added. Leases have no key, so they count for `system`.
+    pub(super) fn begin(partition: &Partition, state: &State) -> Size {
+        let leases = if &*partition.name == SYSTEM { state.leases().len() as u64 } else { 0 };
+        Size { bytes: LEASE_BYTES * leases, written_bytes: state.index().written_bytes(), ..Size::default() }
+    }
+
+    /// Returns the work that it took, as a number of ranges.
+    pub(super) fn add(&mut self, span: &Span, state: &State) -> usize {
+        let (live, ranges) = span.measure(state.index());
+        self.bytes += live.logical_bytes;
+        self.keys += live.keys;
+        if live.versions > live.keys {
+            self.history_bytes += live.logical_bytes.saturating_sub(live.bytes + KEY_BYTES * live.keys);
+        }
+        ranges
+    }
 }
 
 #[derive(Default)]
-struct Counters {
+pub(super) struct Counters {
     writes: AtomicU64,
     refusals: AtomicU64,
     overloads: AtomicU64,
-    pending: AtomicU64,
+    /// Bytes of the puts that this adapter has sent, and not yet applied.
+    pub in_flight: AtomicU64,
 }
 
 impl InForce {
@@ -181,12 +215,12 @@ impl InForce {
             quota: quota(definition),
             is_essential: definition.is_essential,
             prefixes: definition.prefixes.clone(),
-            ranges: Vec::new(),
+            spans: Vec::new(),
             size: Mutex::default(),
             counters: counters.get(definition.name.as_str()).copied().cloned().unwrap_or_default(),
         };
         let mut partitions: Vec<Partition> = definitions.into_iter().map(partition).collect();
-        lookup.ranges().for_each(|(range, owner)| partitions[owner].ranges.push(range));
+        lookup.spans().for_each(|(span, owner)| partitions[owner].spans.push(span));
         Some(InForce { table, origin, default_quota, partitions, lookup })
     }
 
@@ -233,23 +267,15 @@ impl Partition {
         *self.size.lock() = size;
     }
 
-    /// Adds a version that this adapter wrote at `revision`, unless the last measurement has counted it. So the size
-    /// does not lag behind this adapter's own writes.
-    pub fn grow(&self, bytes: u64, revision: Revision) {
-        let mut size = self.size.lock();
-        if revision > size.revision {
-            size.bytes += bytes;
-        }
-    }
-
-    /// Bytes of the puts that this adapter has admitted and not yet answered.
-    pub(super) fn pending(&self) -> &AtomicU64 {
-        &self.counters.pending
-    }
-
     /// Whether it has reached its quota, and refuses to create keys.
     pub fn is_full(&self) -> bool {
         self.quota.is_some_and(|quota| self.size().bytes >= quota)
+    }
+
+    /// Whether it is full, and most of it is history, which only a compaction frees.
+    pub fn is_full_of_history(&self) -> bool {
+        let size = self.size();
+        self.quota.is_some_and(|quota| size.bytes >= quota) && size.history_bytes > size.bytes / 2
     }
 
     /// Puts, deletes and Txns that went through this adapter and were applied.
@@ -275,7 +301,7 @@ impl Partition {
         self.counters.writes.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub fn count_refusal(&self) {
+    pub(super) fn count_refusal(&self) {
         self.counters.refusals.fetch_add(1, Ordering::Relaxed);
     }
 }

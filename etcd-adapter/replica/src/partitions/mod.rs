@@ -5,9 +5,10 @@
 //! that key has the built-in table if it holds a Kubernetes cluster, and otherwise no partitions.
 //!
 //! [`Partitions`] is the handle. It gives the table [`InForce`], with each [`Partition`]'s quota, size and counters.
-//! [`Refresh`] keeps it up to date. `admission.rs` has the rules, which `api/quota.rs` applies.
+//! [`Refresh`] keeps it up to date. [`Quotas`] has the rules, which `api/quota.rs` and the proposal task apply.
 
 mod admission;
+mod deletion;
 mod in_force;
 mod lookup;
 mod refresh;
@@ -16,7 +17,7 @@ mod table;
 mod tests;
 mod tier;
 
-pub use admission::{DELETED_KEYS_MAX, Growth, TableWrites, deleted_keys, only_frees_space};
+pub use admission::{DELETED_KEYS_MAX, Growth, Quotas, TableWrites, deleted_keys, only_frees_space};
 pub use in_force::{Defaults, InForce, Origin, Partition, Partitions, Size, Source, Write, writes};
 pub use refresh::{Refresh, source};
 pub use table::{

@@ -1,26 +1,26 @@
 //! Keeps the table in force and the partitions' sizes up to date.
 //!
 //! A size is a sum over the partition's ranges, each of which costs two descents of the index. So the work depends on
-//! the table, and not on the number of keys. It is bounded for each tick, and for each hold of the state's lock.
+//! the table and on the number of API groups, and not on the number of keys. It is bounded for each tick, and for each
+//! hold of the state's lock.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use etcd_http2::memory::Claim;
-use etcd_state::command::{LEASE_BYTES, Range};
-use etcd_state::mvcc::{KeyRange, State};
+use etcd_state::command::Range;
 use proto::Trouble;
 
 use super::in_force::{Defaults, InForce, Origin, Partition, Partitions, Size, Source};
-use super::table::{SYSTEM, TABLE_KEY};
+use super::table::TABLE_KEY;
 use crate::view::{ReadError, View};
 
 /// Time between two looks at the table's key, and between two measurements of a table with few prefixes.
 const TICK: Duration = Duration::from_millis(100);
 /// A tick begins no further partition once it has measured this many ranges. A thousand tenants then take four ticks.
 const RANGES_PER_TICK: usize = 512;
-/// Maximum number of ranges that are measured under one hold of the state's lock, because apply waits for it.
+/// The task yields once it has measured this many ranges, so that the other tasks of its thread can run.
 const RANGES_PER_STEP: usize = 32;
 
 pub struct Refresh {
@@ -31,11 +31,13 @@ pub struct Refresh {
     ranges: usize,
     /// The partitions that the log has reported as full.
     full: BTreeSet<Arc<str>>,
+    /// Those of them that it has reported as full of history.
+    full_of_history: BTreeSet<Arc<str>>,
 }
 
 impl Refresh {
     pub fn new(view: View, partitions: Partitions, defaults: Defaults) -> Refresh {
-        Refresh { view, partitions, defaults, ranges: 0, full: BTreeSet::new() }
+        Refresh { view, partitions, defaults, ranges: 0, full: BTreeSet::new(), full_of_history: BTreeSet::new() }
     }
 
     /// Puts the store's table in force, if it has changed. All sizes are measured first, so that no command is admitted
@@ -58,12 +60,14 @@ impl Refresh {
             let (partitions, tier) = (in_force.all().len(), in_force.table.tier.map(|tier| tier.name));
             tracing::info!(partitions, tier, "a partition table is in force");
             self.full.retain(|name| in_force.all().iter().any(|partition| partition.name == *name));
+            self.full_of_history.retain(|name| self.full.contains(name));
             for partition in in_force.all() {
                 self.measure(partition).await;
             }
         } else if earlier.is_some() {
             tracing::info!("partitions are turned off, so the quota limits the whole store");
             self.full.clear();
+            self.full_of_history.clear();
         }
         self.partitions.set(source, in_force.map(Arc::new));
         Ok(())
@@ -86,24 +90,22 @@ impl Refresh {
             let mut ranges = 0;
             while left > 0 && ranges < RANGES_PER_TICK {
                 (next, left) = ((next + 1) % all.len(), left - 1);
-                self.measure(&all[next]).await;
-                ranges += all[next].ranges.len();
+                ranges += self.measure(&all[next]).await;
             }
         }
     }
 
-    async fn measure(&mut self, partition: &Partition) {
-        let mut size = Size::default();
-        if &*partition.name == SYSTEM {
-            size.bytes = self.view.with_state(lease_bytes);
-        }
-        for ranges in partition.ranges.chunks(RANGES_PER_STEP) {
+    /// Returns the number of ranges that it measured.
+    async fn measure(&mut self, partition: &Partition) -> usize {
+        let (mut size, mut all_ranges) = (self.view.with_state(|state| Size::begin(partition, state)), 0);
+        for span in &partition.spans {
             if self.ranges >= RANGES_PER_STEP {
                 self.ranges = 0;
                 tokio::task::yield_now().await;
             }
-            self.view.with_state(|state| add(&mut size, state, ranges));
-            self.ranges += ranges.len();
+            let ranges = self.view.with_state(|state| size.add(span, state));
+            self.ranges += ranges;
+            all_ranges += ranges;
         }
         partition.set_size(size);
         let (name, bytes, quota) = (&*partition.name, size.bytes, partition.quota.unwrap_or(u64::MAX));
@@ -118,7 +120,17 @@ impl Refresh {
         } else if bytes < quota / 10 * 9 && self.full.remove(name) {
             // Only well below the quota, because a flooded partition crosses its quota at each step of forgetting.
             tracing::info!(partition = name, bytes, quota, "a partition has space again");
+            self.full_of_history.remove(name);
         }
+        if partition.is_full_of_history() && self.full_of_history.insert(partition.name.clone()) {
+            tracing::warn!(
+                trouble = %Trouble::PARTITION_FULL,
+                partition = name,
+                history_bytes = size.history_bytes,
+                "a partition is full of history: if no client compacts, set --auto-compaction-retention"
+            );
+        }
+        all_ranges
     }
 }
 
@@ -126,17 +138,4 @@ impl Refresh {
 pub fn source(view: &View) -> Source {
     let revision = view.revision();
     view.with_state(|state| Source::at(state, revision))
-}
-
-pub(super) fn add(size: &mut Size, state: &State, ranges: &[KeyRange]) {
-    for live in ranges.iter().map(|range| state.index().live_in(range)) {
-        size.bytes += live.logical_bytes;
-        size.keys += live.keys;
-    }
-    size.revision = state.revision();
-}
-
-/// Leases have no key, so they count for `system`.
-pub(super) fn lease_bytes(state: &State) -> u64 {
-    LEASE_BYTES * state.leases().len() as u64
 }

@@ -5,6 +5,7 @@
 //! leases  default  essential  /registry/masterleases/
 //!                             /registry/peerserverleases/
 //! events  512MiB              /registry/events/
+//! custom  1GiB                /registry/*.*/      # the API groups of custom resources
 //! other   4GiB                                # optional: all keys that match no prefix
 //! ```
 //!
@@ -28,6 +29,9 @@ pub const KUBERNETES_KEY: &str = "/registry/namespaces/kube-system";
 pub const SYSTEM: &str = "system";
 /// The partition of the keys that match no prefix.
 pub const OTHER: &str = "other";
+
+/// After a `/` at the end of a prefix, this stands for the API groups of all custom resources.
+pub(super) const GROUPS: &str = "*.*/";
 
 /// Maximum number of partitions, beside [`SYSTEM`] and [`OTHER`]. It bounds the series of the metrics.
 pub const PARTITIONS_MAX: usize = 1000;
@@ -92,6 +96,7 @@ impl Table {
             partition("nodes", true, &["minions"]),
             partition("pods", false, &["pods"]),
             partition(EVENTS, false, &["events"]),
+            partition("custom", false, &["*.*"]),
         ];
         Table { tier: None, partitions }
     }

@@ -1,12 +1,16 @@
+use std::sync::Arc;
+
 use bytes::Bytes;
-use etcd_state::command::{Command, DeleteRange, EntryBody, Hello, Op, Put, Txn};
-use etcd_state::mvcc::{self, At, State, ValueLost, Values};
+use etcd_state::command::{AuthCommand, Caller, Command, DeleteRange, EntryBody, Hello, Op, Put, Txn};
+use etcd_state::mvcc::{self, Applied, At, MetaKey, Restore, State, ValueLost, Values};
+use parking_lot::RwLock;
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
 use proto::Position;
 
-use super::refresh::{add, lease_bytes};
 use super::*;
+use crate::store::{Memory, Store};
+use crate::view::{Published, View};
 
 const DEFAULTS: Defaults = Defaults { quota: Some(1 << 30), file_system_bytes: Some(400 << 20) };
 
@@ -90,47 +94,124 @@ fn the_store_decides_which_table_is_in_force() {
 }
 
 #[test]
-fn a_full_partition_refuses_creations_first() {
-    let in_force = of("a 1000 /a/").unwrap();
-    let is_refused = |key| in_force.refusing(&Command::Put(put(key)), |key| key == b"/a/old").is_some();
-    for (bytes, expected) in [(999, [false, false]), (1000, [true, false]), (1249, [true, false]), (1250, [true, true])]
-    {
+fn custom_resources_have_a_built_in_partition() {
+    let in_force = InForce::of_store(None, true, DEFAULTS, None).unwrap();
+    for (key, name) in [
+        ("/registry/example.com/widgets/default/w", "custom"),
+        ("/registry/gateway.networking.k8s.io/gateways/default/g", "custom"),
+        ("/registry/pods.example.com/widgets/w", "custom"),
+        ("/registry/apiextensions.k8s.io/customresourcedefinitions/widgets.example.com", OTHER),
+        ("/registry/apiregistration.k8s.io/apiservices/v1.apps", OTHER),
+        ("/registry/secrets/default/tls.example.com", OTHER),
+        ("/registry/minions/node.example.com", "nodes"),
+        ("/acme/example.com/widgets/w", OTHER),
+    ] {
+        assert_eq!(&*in_force.of_key(key.as_bytes()).name, name, "{key}");
+    }
+}
+
+/// A state with one adapter, and that adapter's admission.
+struct World {
+    state: Arc<RwLock<State>>,
+    quotas: Quotas,
+}
+
+impl World {
+    fn new() -> World {
+        let state = Arc::new(RwLock::new(State::new(1)));
+        let (name, replaces) = ("one".into(), Position::NONE);
+        let hello = Hello { name, peer_urls: vec![], client_urls: vec![], nonce: 1, replaces, level: 1, node: None };
+        mvcc::apply(&mut state.write(), Position(1), &EntryBody::hello(hello), &NoValues).unwrap();
+        let view = View::new(state.clone(), Store::memory(Arc::new(Memory::new())));
+        World { state, quotas: Quotas { view, partitions: Partitions::default(), quota_bytes: Some(320_000) } }
+    }
+
+    /// Applies a command, past admission.
+    fn run(&self, command: Command, caller: Option<Caller>) -> Applied {
+        let mut state = self.state.write();
+        let (position, commands, callers) = (state.applied(), vec![command], vec![caller]);
+        let (producer, seq) = (Position(1), position.0 - 1);
+        let body = EntryBody { producer, seq, level: 1, status_report: None, commands, callers };
+        let applied = mvcc::apply(&mut state, position, &body, &NoValues).unwrap();
+        assert_eq!(applied.replies.len(), 1);
+        self.quotas.view.publish(Published::of(&state));
+        applied
+    }
+
+    fn may_queue(&self, in_force: &InForce, command: Command) -> bool {
+        self.quotas.may_queue(Some(in_force), &command, &Caller::default())
+    }
+}
+
+fn put_of(key: &str, value: impl Into<Bytes>) -> Command {
+    Command::Put(Put { value: value.into(), ..put(key) })
+}
+
+#[test]
+fn a_full_partition_refuses_creations_first_and_deletions_last() {
+    let (world, in_force) = (World::new(), of("a 1000 /a/").unwrap());
+    world.run(put_of("/a/old", vec![0; 30]), None);
+    let marked = r#"{"metadata":{"deletionTimestamp":"2026-01-01T00:00:00Z"}}"#;
+    // The second put adds 100 bytes.
+    let puts = [put_of("/a/new", ""), put_of("/a/old", vec![0; 30]), put_of("/a/old", marked), put_of("/a/old", "")];
+    for (bytes, refused) in [(999, 0), (1000, 1), (1150, 1), (1151, 2), (1499, 2), (1500, 4)] {
         fill(in_force.of_key(b"/a/"), bytes);
-        assert_eq!(["/a/new", "/a/old"].map(is_refused), expected, "{bytes}");
-        assert!(!is_refused("/b"));
+        let are_admitted = puts.clone().map(|put| world.may_queue(&in_force, put));
+        assert_eq!(are_admitted, [0, 1, 2, 3].map(|number| number >= refused), "{bytes}");
+        assert!(world.may_queue(&in_force, put_of("/b", "")));
     }
 }
 
 #[test]
-fn creations_that_are_under_way_count_towards_the_quota() {
-    let in_force = of("a 1000 /a/").unwrap();
-    let is_refused = |key| in_force.refusing(&Command::Put(put(key)), |key| key == b"/a/old").is_some();
-    let growth = in_force.growth(&Command::Put(Put { value: vec![0; 2000].into(), ..put("/a/large") }));
-    assert_eq!(["/a/new", "/a/old"].map(is_refused), [true, false]);
-    drop(growth);
-    assert!(!is_refused("/a/new"));
+fn puts_in_flight_and_unmeasured_ones_count_before_sending() {
+    let (world, in_force) = (World::new(), of("a 1000 /a/").unwrap());
+    let may_send =
+        |command, growth: &mut Growth| world.quotas.may_send(Some(&in_force), &command, &Caller::default(), growth);
+    let may_create = || may_send(put_of("/a/new", ""), &mut Growth::default());
+    let (mut entry, large) = (Growth::default(), put_of("/a/large", vec![0; 2000]));
+    assert!(may_send(large.clone(), &mut entry) && !may_create());
+    drop(entry);
+    world.run(put_of("/b", vec![0; 2000]), None);
+    assert!(may_create(), "the put was given up, and the other is in another partition");
+    world.run(large, None);
+    assert!(!may_create());
 }
 
-/// The API servers of all tenants share the compactor's key, so none of them may be able to close it.
+/// The API servers of all tenants may share the compactor's key, so none of them may be able to close `system`.
 #[test]
-fn a_full_system_partition_takes_tables_and_compactions() {
-    let in_force = of("all 1 /etcd-adapter/partitions compact").unwrap();
+fn keys_in_system_stop_no_table_no_compaction_and_no_lease() {
+    let (world, in_force) = (World::new(), of("all 1 /etcd-adapter/partitions compact").unwrap());
     assert_eq!(&*in_force.of_key(b"compact_rev_key2").name, "all");
+    fill(in_force.system(), 1 << 29);
+    assert!(!world.may_queue(&in_force, put_of(COMPACTOR_KEY, vec![0; 20])));
     in_force.all().iter().for_each(|partition| fill(partition, u64::MAX));
-    let refusing = |command| in_force.refusing(&command, |_| true).map(|partition| &*partition.name);
-    assert_eq!(refusing(Command::Put(put(TABLE_KEY))), None);
-    assert_eq!(refusing(Command::Put(Put { value: i64::MAX.to_string().into(), ..put(COMPACTOR_KEY) })), None);
-    assert_eq!(refusing(Command::Put(Put { value: vec![0; 20].into(), ..put(COMPACTOR_KEY) })), Some(SYSTEM));
-    assert_eq!(refusing(Command::LeaseGrant { id: 0, ttl: 9 }), Some(SYSTEM));
+    let compactor = put_of(COMPACTOR_KEY, i64::MAX.to_string());
+    for command in [put_of(TABLE_KEY, ""), compactor, Command::LeaseGrant { id: 0, ttl: 9 }] {
+        assert!(world.may_queue(&in_force, command));
+    }
 }
 
 #[test]
-fn large_values_in_the_compactors_key_stop_before_lease_grants_do() {
-    let in_force = of("a 1000 /a/").unwrap();
-    fill(in_force.system(), 1 << 29);
-    let large = Command::Put(Put { value: vec![0; 20].into(), ..put(COMPACTOR_KEY) });
-    assert!(in_force.refusing(&large, |_| true).is_some());
-    assert!(in_force.refusing(&Command::LeaseGrant { id: 0, ttl: 9 }, |_| true).is_none());
+fn the_leases_of_tenants_are_counted_across_restarts() {
+    let (world, root) = (World::new(), || "root".to_owned());
+    let add = AuthCommand::UserAdd { name: root(), password: None };
+    for command in [add, AuthCommand::UserGrantRole { user: root(), role: root() }, AuthCommand::Enable] {
+        world.run(Command::Auth(command), None);
+    }
+    for (id, user) in (1..).zip(["root", "alice", "alice", "alice", "bob"]) {
+        world.run(Command::LeaseGrant { id, ttl: 9 }, Some(Caller::new(user, 1)));
+    }
+    world.run(Command::LeaseRevoke { id: 2 }, None);
+    let renewed_at = world.state.read().lease(5).unwrap().renewed_at;
+    world.run(Command::Expire { lease: 5, renewed_at }, None);
+
+    let (state, mut restore) = (world.state.read(), Restore::new());
+    for key in state.leases().keys().map(|id| MetaKey::Lease(*id)) {
+        restore.record(key, state.record(key).unwrap().into()).unwrap();
+    }
+    for tenants in [state.tenant_leases(), restore.without_rows().tenant_leases()] {
+        assert_eq!((tenants.of("alice"), tenants.total(), tenants.by_user().len()), (2, 2, 1));
+    }
 }
 
 #[test]
@@ -153,7 +234,7 @@ impl Values for NoValues {
 }
 
 fn command() -> impl Strategy<Value = Command> {
-    let key = || prop_oneof![9 => "/[ab/]{0,4}", 1 => Just(COMPACTOR_KEY.to_owned())];
+    let key = || prop_oneof![9 => "/[ab./]{0,5}", 1 => Just(COMPACTOR_KEY.to_owned())];
     let delete = |(key, end): (String, String)| DeleteRange { key: key.into(), range_end: end.into(), prev_kv: false };
     prop_oneof![
         8 => (key(), 0..99usize).prop_map(|(key, len)| Command::Put(Put { value: vec![0; len].into(), ..put(&key) })),
@@ -169,7 +250,7 @@ proptest! {
     /// For any table, and at any step of forgetting. Each size is also compared with the versions that the index holds.
     #[test]
     fn the_sizes_add_up_to_the_logical_size(
-        prefixes in btree_map("/[ab/]{0,3}", 0..4usize, 1..12),
+        prefixes in btree_map(prop_oneof![3 => "/[ab./]{0,3}", 1 => r"/([a.]/)?\*\.\*/"], 0..4usize, 1..12),
         steps in vec((command(), 0..3usize), 1..80),
     ) {
         let line = |n: usize| {
@@ -177,36 +258,31 @@ proptest! {
             if own.is_empty() { String::new() } else { format!("p{n} default {}\n", own.join(" ")) }
         };
         let in_force = of(&(0..4).map(line).collect::<String>()).unwrap();
-        let owner = |key: &[u8]| match prefixes.iter().rfind(|(prefix, _)| key.starts_with(prefix.as_bytes())) {
+        // How closely a prefix matches. Groups come between their own prefix and all longer ones.
+        let closeness = |key: &[u8], prefix: &str| match prefix.strip_suffix("*.*/") {
+            Some(base) => {
+                let name = key.strip_prefix(base.as_bytes())?.split(|byte| *byte == b'/').next()?;
+                name.contains(&b'.').then_some(2 * base.len() + 1)
+            }
+            None => key.starts_with(prefix.as_bytes()).then_some(2 * prefix.len()),
+        };
+        let closest = |key: &[u8]| prefixes.iter().filter_map(|(it, owner)| Some((closeness(key, it)?, *owner))).max();
+        let owner = |key: &[u8]| match closest(key) {
             Some((_, owner)) => format!("p{owner}"),
             None if key == COMPACTOR_KEY.as_bytes() => SYSTEM.to_owned(),
             None => OTHER.to_owned(),
         };
-        let mut state = State::new(1);
-        let hello = Hello {
-            name: "one".into(),
-            peer_urls: vec!["http://one:2380".into()],
-            client_urls: vec![],
-            nonce: 1,
-            replaces: Position::NONE,
-            level: 1,
-            node: None,
-        };
-        let hello = EntryBody::hello(hello);
-        mvcc::apply(&mut state, Position(1), &hello, &NoValues).unwrap();
+        let world = World::new();
         let mut rows = Vec::new();
-        for (seq, (command, forgets)) in (1..).zip(steps) {
-            let body = EntryBody { producer: Position(1), seq, commands: vec![command], ..hello.clone() };
-            let applied = mvcc::apply(&mut state, Position(seq + 1), &body, &NoValues).unwrap();
-            prop_assert_eq!(applied.replies.len(), 1);
-            rows.extend(applied.changes);
+        for (command, forgets) in steps {
+            rows.extend(world.run(command, None).changes);
+            let mut state = world.state.write();
             let floor = state.compact_revision().max(0);
             state.forget(floor, forgets);
-            let mut total = lease_bytes(&state);
+            let mut total = 0;
             for partition in in_force.all() {
-                let mut size = Size::default();
-                add(&mut size, &state, &partition.ranges);
-                let mut expected = 0;
+                let size = Size::of(partition, &state);
+                let mut expected = Size::begin(partition, &state).bytes;
                 for row in rows.iter().filter(|row| owner(&row.key) == *partition.name) {
                     prop_assert_eq!(&in_force.of_key(&row.key).name, &partition.name);
                     if state.index().knows(&row.key, row.at) {

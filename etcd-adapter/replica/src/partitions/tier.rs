@@ -6,7 +6,8 @@
 
 use serde::{Deserialize, Serialize};
 
-/// A named size. Only `bytes` is enforced, as the quota that `default` means. The other numbers are an envelope.
+/// A named size. Only `bytes` is enforced, as the quota that `default` means, and so for each partition. The other
+/// numbers are an envelope, and assume that all partitions together hold `bytes`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tier {
     pub name: &'static str,

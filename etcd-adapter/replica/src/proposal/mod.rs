@@ -31,11 +31,13 @@ use tokio::time::{Instant, timeout_at};
 pub use outbox::AppliedEntry;
 use outbox::{Action, Outbox, PendingCommand, SentEntry, Waiter};
 use queues::{Offered, Queues};
+pub(crate) use shares::PARTITION_BYTES_MAX;
 pub use shares::Share;
 use task::BATCH_BYTES_MAX;
 pub use task::{EndReason, Proposals, SelfDescription};
 use users::Users;
 
+use crate::partitions::{Write, writes};
 use etcd_state::command::{Caller, Command, encoded_len, quota_cost};
 use etcd_state::mvcc::Reply;
 
@@ -67,7 +69,7 @@ const TEXT_OVERHEAD_BYTES: usize = 8;
 pub enum ProposeError {
     /// No reply arrived within the request timeout. The command may still take effect during one more request timeout.
     Timeout,
-    /// The journal refuses the command for lack of space. The command is not in the journal.
+    /// The journal or a quota refuses the command for lack of space. The command is not in the journal.
     OutOfSpace,
     /// Too many bytes of commands wait already.
     TooMany,
@@ -197,6 +199,9 @@ impl Proposer {
             _ => None,
         };
         let _permit = if share.is_none() { Some(self.shared.take_budget(bytes, deadline).await?) } else { None };
+        // The length of a kept value is not known yet, so such a command takes its partition's whole share.
+        let share_bytes =
+            if bytes >= BATCH_BYTES_MAX && keeps_a_value(&command) { bytes.max(PARTITION_BYTES_MAX) } else { bytes };
         let (answer, outcome) = oneshot::channel();
         let waiter = waiter(deadline, answer);
         let mut place = None;
@@ -214,7 +219,7 @@ impl Proposer {
             let pending = PendingCommand { command, caller, bytes, waiter, user_permit, share_permit: None };
             match share {
                 None => inbox.waiting.push_back(pending),
-                Some(share) => match self.shared.partitions.offer(share, bytes, pending) {
+                Some(share) => match self.shared.partitions.offer(share, share_bytes, pending) {
                     Offered::Admitted(pending, permit) => {
                         inbox.waiting.push_back(PendingCommand { share_permit: Some(permit), ..pending });
                     }
@@ -316,6 +321,8 @@ impl Proposer {
             }
         }
         for (sent, replies) in answered {
+            // Before the replies, so that a client's next put does not count this one twice.
+            drop(sent.growth);
             for (pending, reply) in sent.commands.into_iter().zip(replies) {
                 if let Waiter::WaitsUntil(_, answer) | Waiter::StaysUntil(_, answer) = pending.waiter {
                     let _ = answer.send(Ok(reply));
@@ -410,6 +417,13 @@ fn is_final(action: Action) -> bool {
 /// server deletes with such Txns.
 fn is_urgent(command: &Command) -> bool {
     quota_cost(command) == 0
+}
+
+/// Whether the command has a put with `ignore_value`.
+fn keeps_a_value(command: &Command) -> bool {
+    let mut any = false;
+    writes(command, &mut |write| any |= matches!(write, Write::Put(put) if put.ignore_value));
+    any
 }
 
 /// Upper bound on the encoded size of a `Caller` in an entry.

@@ -19,6 +19,7 @@ use tokio::time::Instant;
 use super::ProposeResult;
 use super::queues::SharePermit;
 use crate::name::Identity;
+use crate::partitions::Growth;
 use etcd_state::command::{Caller, Command};
 use etcd_state::mvcc::Reply;
 
@@ -69,6 +70,8 @@ pub struct SentEntry {
     /// reads stop waiting for it, and ask the journal for its tail instead.
     pub readers: Vec<oneshot::Sender<()>>,
     pub first_sent: Instant,
+    /// Counts the commands against their partitions' quotas.
+    pub growth: Growth,
 }
 
 impl SentEntry {
@@ -300,6 +303,7 @@ mod tests {
 
     fn sent(seq: u64) -> SentEntry {
         SentEntry {
+            growth: Growth::default(),
             seq,
             entry: journal_client::Entry::new("x"),
             commands: Vec::new(),

@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 /// Bytes that one partition may have in flight: four full entries, which keep the journal and apply busy. A larger
 /// command is admitted when its partition has nothing else in flight.
-const PARTITION_BYTES_MAX: usize = 1 << 20;
+pub const PARTITION_BYTES_MAX: usize = 1 << 20;
 /// The same limit for an ordinary partition while essential commands are in flight. It is one full entry, because the
 /// latency of the essential commands grows with the bytes ahead of them.
 const YIELDING_BYTES_MAX: usize = 256 << 10;

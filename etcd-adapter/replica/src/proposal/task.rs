@@ -23,6 +23,7 @@ use super::{
 };
 use crate::metrics::Metrics;
 use crate::name::Identity;
+use crate::partitions::{Growth, Quotas};
 use etcd_state::command::{self, EntryBody, Hello, HelloNode, StatusReport};
 
 /// Maximum bytes of commands in one entry (a batch), or less if the journal has a lower limit on entries. A single
@@ -73,6 +74,7 @@ pub struct Proposals {
     status_report: StatusReports,
     nonce: Nonces,
     metrics: Arc<Metrics>,
+    quotas: Option<Quotas>,
     hello: Option<Entry>,
     batch_bytes_max: usize,
     /// Whether the journal has acknowledged an entry on the present append stream.
@@ -133,6 +135,7 @@ impl Proposals {
             status_report: Box::new(status_report),
             nonce: Box::new(nonce),
             metrics: Arc::default(),
+            quotas: None,
             hello: None,
             batch_bytes_max: BATCH_BYTES_MAX,
             acknowledged: false,
@@ -188,6 +191,12 @@ impl Proposals {
     /// Records measurements in `metrics`.
     pub fn measured_by(mut self, metrics: Arc<Metrics>) -> Proposals {
         self.metrics = metrics;
+        self
+    }
+
+    /// Checks each command of a client against `quotas` before it is sent.
+    pub fn limited_by(mut self, quotas: Quotas) -> Proposals {
+        self.quotas = Some(quotas);
         self
     }
 
@@ -434,11 +443,28 @@ impl Proposals {
         }
     }
 
+    /// Refuses the commands that exceed a quota, and returns the growth of the others. This may wait for the state's
+    /// lock while the outbox is locked, so no holder of the state's lock may call the [`Proposer`].
+    fn enforce_quotas(&self, batch: &mut Vec<PendingCommand>) -> Growth {
+        let mut growth = Growth::default();
+        let Some(quotas) = &self.quotas else { return growth };
+        let in_force = quotas.partitions.in_force();
+        let is_refused = |PendingCommand { command, caller, .. }: &mut PendingCommand| {
+            caller.as_ref().is_some_and(|caller| !quotas.may_send(in_force.as_deref(), command, caller, &mut growth))
+        };
+        for refused in batch.extract_if(.., is_refused) {
+            if let Waiter::WaitsUntil(_, answer) = refused.waiter {
+                let _ = answer.send(Err(ProposeError::OutOfSpace));
+            }
+        }
+        growth
+    }
+
     /// Packs waiting commands into the next entry. Returns `None` if there is nothing to send.
     fn next_entry(&mut self) -> Option<(u64, Entry)> {
         let mut outbox = self.shared.outbox.lock();
         let producer = outbox.ready_producer()?;
-        let (batch, readers, reports) = {
+        let (mut batch, readers, reports) = {
             let mut inbox = self.shared.inbox.lock();
             self.admit_queued(&mut inbox);
             // Sent commands stay in the outbox until they are applied, even if their callers give up. While the outbox
@@ -453,6 +479,8 @@ impl Proposals {
             }
             (batch, std::mem::take(&mut inbox.readers), std::mem::take(&mut inbox.report_due))
         };
+        // If all commands are refused, the entry is sent without any, because it confirms the reads.
+        let growth = self.enforce_quotas(&mut batch);
         let seq = outbox.number();
         let status_report = reports.then(|| (self.status_report)());
         let urgent = batch.iter().all(|pending| is_urgent(&pending.command));
@@ -479,7 +507,7 @@ impl Proposals {
             .collect();
         let entry = if urgent { Entry::urgent(payload) } else { Entry::new(payload) };
         let first_sent = Instant::now();
-        outbox.push(SentEntry { seq, entry: entry.clone(), commands: batch, readers, first_sent });
+        outbox.push(SentEntry { seq, entry: entry.clone(), commands: batch, readers, first_sent, growth });
         Some((seq, entry))
     }
 

@@ -24,6 +24,9 @@ const USER_BYTES_MAX: usize = 4 << 20;
 /// the index, because the commands ahead of it may add keys or enlarge values. Apply limits the work of each such
 /// command instead.
 const VARIABLE_COST_BYTES: usize = USER_BYTES_MAX / 4;
+/// A grant counts as this many bytes, because a user's share of the leases is checked without the grants in flight. So
+/// the user exceeds that share by at most about a thousand leases for each adapter.
+const GRANT_BYTES: usize = USER_BYTES_MAX / 1024;
 
 pub struct Users {
     /// One permit stands for one byte of [`USER_BYTES_MAX`].
@@ -60,7 +63,11 @@ impl Users {
             _ => false,
         };
         let bytes = bytes.min(USER_BYTES_MAX) as u32;
-        let weight = if has_variable_cost { bytes.max(VARIABLE_COST_BYTES as u32) } else { bytes };
+        let weight = match command {
+            Command::LeaseGrant { .. } => bytes.max(GRANT_BYTES as u32),
+            _ if has_variable_cost => bytes.max(VARIABLE_COST_BYTES as u32),
+            _ => bytes,
+        };
         // Commands of variable cost have one limit for all partitions, because a share counts only their bytes.
         let client = match share {
             Some(share) if !has_variable_cost => Cow::Owned(format!("{}\0{user}", share.name)),

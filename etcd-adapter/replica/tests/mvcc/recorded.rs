@@ -95,7 +95,7 @@ fn the_records_of_level_1_keep_their_bytes() {
         checksum =
             bytes.fold(checksum, |sum, byte| sum.wrapping_mul(0x100_0000_01b3).wrapping_add(u64::from(byte) + 1));
     }
-    assert_eq!(checksum, 6_785_800_523_446_549_182);
+    assert_eq!(checksum, 2_294_595_834_024_120_570);
 }
 
 const KINDS: usize = 21;

@@ -140,13 +140,11 @@ impl Shared {
         }
         let is_write = matches!(Kind::of(&command), Some(Kind::Put | Kind::DeleteRange | Kind::Txn));
         let user = caller.user.clone();
-        let growth = in_force.filter(|_| is_write).map(|in_force| in_force.growth(&command));
         let reply = self.submit_in(partition, command, Some(caller)).await?;
         if is_write && reply.result.is_ok() {
             self.metrics.writers.count(client.name(&user), bytes);
-            if let Some((partition, growth)) = partition.zip(growth) {
+            if let Some(partition) = partition {
                 partition.count_write();
-                growth.on_applied(&reply);
             }
         }
         Ok(reply)
@@ -175,11 +173,15 @@ impl Shared {
     ) -> Result<Reply, Status> {
         let (kind, key, began) = (Kind::of(&command), slow_requests::key(&command), Instant::now());
         let is_renewal = matches!(command, Command::KeepAlive { .. });
-        let view = &self.replica.view;
-        let is_limited =
-            |caller: &Caller| view.has_auth() && view.with_state(|state| state.auth().check_root(caller).is_err());
-        let is_limited = caller.as_ref().is_some_and(is_limited);
-        let share = partition.map(|it| Share { name: it.name.clone(), is_essential: it.is_essential });
+        let is_limited = caller.as_ref().is_some_and(|caller| self.is_tenant(caller));
+        let is_of_lease = is_renewal || matches!(command, Command::LeaseGrant { .. } | Command::LeaseRevoke { .. });
+        let share = partition.map(|partition| match &caller {
+            // These need no permission on a key, so each tenant has an ordinary share of its own for them.
+            Some(caller) if is_limited && is_of_lease => {
+                Share { name: format!("{}/{}", partition.name, caller.user).into(), is_essential: false }
+            }
+            _ => Share { name: partition.name.clone(), is_essential: partition.is_essential },
+        });
         let outcome = self.replica.proposer.propose_for(command, caller, is_limited, share).await;
         if let (Some(partition), Err(ProposeError::TooMany)) = (partition, &outcome) {
             partition.count_overload();

@@ -20,20 +20,22 @@ impl Shared {
         in_force: Option<(&InForce, &Partition)>,
     ) -> Result<Caller, Status> {
         let table = TableWrites::of(command);
+        let is_tenants_grant =
+            matches!(command, Command::LeaseGrant { .. }) && self.is_tenant(&self.caller(client).await?);
         let is_essential = match in_force {
-            Some((_, partition)) => partition.is_essential,
+            Some((_, partition)) => partition.is_essential && !is_tenants_grant,
             // A store that is full must take its first table, because a table is a way to raise the quota.
             None => !table.puts.is_empty() && !table.has_others,
         };
         let caller = self.may_propose(client, command, is_essential).await?;
         self.check_table(client, &table).await?;
-        match in_force {
-            Some((in_force, _)) if self.is_refused(command, in_force) => {
-                if !is_essential {
-                    self.refusals.wait_for_turn(bytes).await;
-                }
-                return Err(status::NO_SPACE.into());
+        if !self.replica.quotas.may_queue(in_force.map(|(in_force, _)| in_force), command, &caller) {
+            if !is_essential {
+                self.refusals.wait_for_turn(bytes).await;
             }
+            return Err(status::NO_SPACE.into());
+        }
+        match in_force {
             Some(_) => self.check_deleted_keys(command)?,
             None if is_essential => {}
             None => self.check_quota(command)?,
@@ -59,13 +61,6 @@ impl Shared {
             }
         }
         table.validate().map_err(|why| status::invalid_table(&why))
-    }
-
-    /// Whether a full partition refuses the command. Counts the refusal.
-    fn is_refused(&self, command: &Command, in_force: &InForce) -> bool {
-        let view = &self.replica.view;
-        let exists = |key: &[u8]| view.with_state(|state| state.index().live_version(key).is_some());
-        in_force.refusing(command, exists).inspect(|partition| partition.count_refusal()).is_some()
     }
 
     fn check_deleted_keys(&self, command: &Command) -> Result<(), Status> {

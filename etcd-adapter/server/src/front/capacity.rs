@@ -14,6 +14,9 @@ use crate::api::Shared;
 /// From this part of any dimension of its tier on, an adapter warns. The alert in `deploy/alerts.yaml` follows it.
 const WARN_FROM: f64 = 0.7;
 
+/// Number of tenants whose leases the page lists.
+const TENANTS_MAX: usize = 5;
+
 /// The page. The subcommands `partitions` and `tier` read it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Capacity {
@@ -29,6 +32,8 @@ pub struct Capacity {
     /// Where the table in force comes from, as a sentence.
     pub origin: String,
     pub partitions: Vec<PartitionUsage>,
+    /// The users without the role `root` that have the most leases, each with their number.
+    pub leases: Vec<(String, u64)>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -36,6 +41,7 @@ pub struct PartitionUsage {
     pub name: String,
     pub quota: Option<u64>,
     pub is_essential: bool,
+    pub is_full_of_history: bool,
     pub bytes: u64,
     pub keys: u64,
     /// Counted at this adapter since its start, as are the refusals.
@@ -56,6 +62,7 @@ impl Capacity {
             name: partition.name.to_string(),
             quota: partition.quota,
             is_essential: partition.is_essential,
+            is_full_of_history: partition.is_full_of_history(),
             bytes: partition.size().bytes,
             keys: partition.size().keys,
             writes: partition.writes(),
@@ -65,6 +72,9 @@ impl Capacity {
             Source::Ephemeral => None,
             Source::Cluster(_) => Some((shared.config.space)(&shared.config.data_dir)?.total),
         };
+        let mut leases =
+            Vec::from_iter(shared.replica.view.with_state(|state| state.tenant_leases().by_user().clone()));
+        leases.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
         Ok(Capacity {
             cluster: shared.replica.cluster_id,
             member: shared.replica.member_id.get().copied().unwrap_or_default(),
@@ -75,6 +85,7 @@ impl Capacity {
             store_bytes,
             origin,
             partitions: in_force.iter().flat_map(|in_force| in_force.all()).map(partition).collect(),
+            leases: leases.iter().take(TENANTS_MAX).map(|(user, count)| (user.to_string(), *count)).collect(),
         })
     }
 }

@@ -6,16 +6,18 @@ use std::time::Duration;
 use etcd_replica::partitions::{COMPACTOR_KEY, InForce, KUBERNETES_KEY, Origin, TABLE_KEY, TIERS};
 use etcd_server::adapter::Adapter;
 use etcd_state::command::{Command, Op, Put, Txn};
+use futures::future::join_all;
 use journal_client::MemoryJournal;
 use proto::authpb::Permission;
 use proto::authpb::permission::Type;
 use proto::etcd::request_op::Request;
 use proto::etcd::*;
 
+use crate::faulty_journal::FaultyJournal;
 use crate::space::{NO_SPACE, Replica};
 use crate::transport::ask_http1;
 use crate::users::{CHEAP_BCRYPT, Client, DENIED, connect};
-use crate::world::{PATIENCE, World, bytes};
+use crate::world::{PATIENCE, World, bytes, config};
 
 const LEASE: &str = "/registry/leases/kube-node-lease/n";
 const POD: &str = "/registry/pods/default/p";
@@ -74,8 +76,9 @@ async fn a_hot_key_stops_at_125_percent_and_its_partition_reopens() {
     let one = Replica::start(&MemoryJournal::new("partitions"), "one", &[]).await;
     let client = connect(&one.adapter);
     set_table(&one.adapter, "hot 8000 /hot/").await;
-    // A measurement that overlaps with a put may miss it until the next one.
-    assert!((10..=11).contains(&fill(&client, |_| "/hot/key".into()).await));
+    assert_eq!(fill(&client, |_| "/hot/key".into()).await, 10);
+    until("it is full of history", async || in_force(&one.adapter).unwrap().of_key(b"/hot/").is_full_of_history())
+        .await;
     assert_eq!(client.put("/hot/new").await, NO_SPACE);
     let revision = one.put(COMPACTOR_KEY, "1").await.unwrap();
     assert_eq!(client.put("/cold").await, "");
@@ -88,12 +91,61 @@ async fn a_hot_key_stops_at_125_percent_and_its_partition_reopens() {
     assert_eq!(one.alarms().await, 0);
 }
 
+/// A Txn of a hundred bytes stores a mebibyte, because its puts keep their values.
+#[tokio::test]
+async fn concurrent_puts_and_kept_values_stop_at_125_percent() {
+    const QUOTA: u64 = 4 << 20;
+    let (value, key) = ("v".repeat(200 << 10), |number: usize| format!("/a/{number}"));
+    let keep = |number| Request::RequestPut(PutRequest { ignore_value: true, ..put_of(&key(number), "") });
+    for puts in [(0..5).map(keep).collect(), vec![Request::RequestPut(put_of("/a/0", &value))]] {
+        let world = World::with(&["--max-client-memory-bytes=4GiB", "--election-timeout=50000"]).await;
+        let (client, shared) = (connect(&world.adapter), &world.adapter.shared);
+        set_table(&world.adapter, &format!("a {QUOTA} /a/")).await;
+        for number in 0..5 {
+            assert_eq!(client.error_of("KV/Put", put_of(&key(number), &value)).await, "");
+        }
+        let (txn, anonymous) = (txn_of(puts, vec![]), Default::default());
+        let outcomes = join_all((0..40).map(|_| shared.txn(&anonymous, txn.clone()))).await;
+        assert!(outcomes.iter().any(|outcome| outcome.as_ref().is_err_and(|status| status.message() == NO_SPACE)));
+        let bytes = shared.replica.view.logical_bytes();
+        assert!((QUOTA..=QUOTA / 4 * 5).contains(&bytes), "{bytes}");
+    }
+}
+
+/// The second adapter has applied none of the first one's puts when it admits its own.
+#[tokio::test]
+async fn an_adapter_that_lags_does_not_take_a_partition_beyond_125_percent() {
+    const QUOTA: u64 = 8 << 20;
+    let journal = MemoryJournal::new("partitions");
+    let (prompt, lagging) = (FaultyJournal::wrap(&journal), FaultyJournal::wrap(&journal));
+    let start = async |name, journal: &FaultyJournal| {
+        let flags = ["--name", name, "--max-client-memory-bytes=4GiB", "--election-timeout=50000"];
+        Adapter::start_on(config(&flags, "http://127.0.0.1:0"), Some(Arc::new(journal.clone()))).await.unwrap()
+    };
+    let (one, two) = (start("one", &prompt).await, start("two", &lagging).await);
+    let (put, anonymous) = (put_of("/a/key", &"v".repeat(200 << 10)), Default::default());
+    set_table(&one, &format!("a {QUOTA} /a/")).await;
+    until("both have partitions", async || in_force(&two).is_some()).await;
+    lagging.pause_tails(true);
+    while one.shared.put(&anonymous, put.clone()).await.is_ok() {}
+
+    let revision = one.shared.replica.view.revision();
+    let resume = async {
+        until("the lagging adapter has sent a put", async || one.shared.replica.view.revision() > revision).await;
+        lagging.pause_tails(false);
+    };
+    tokio::join!(join_all((0..30).map(|_| two.shared.put(&anonymous, put.clone()))), resume);
+    one.shared.confirm().await.unwrap();
+    let bytes = one.shared.replica.view.logical_bytes();
+    assert!((QUOTA..=QUOTA / 4 * 5).contains(&bytes), "{bytes}");
+}
+
 #[tokio::test]
 async fn a_txn_with_a_put_in_a_full_partition_is_refused_whole() {
     let world = World::new().await;
     let client = connect(&world.adapter);
     set_table(&world.adapter, "vital 1MiB essential /vital/\nfull 8000 /full/").await;
-    assert!((8..=9).contains(&fill(&client, |n| format!("/full/{n}")).await));
+    assert_eq!(fill(&client, |n| format!("/full/{n}")).await, 8);
     let put = |key: &str| Request::RequestPut(put_of(key, ""));
     let revision = world.adapter.shared.replica.view.revision();
     for txn in [
@@ -138,6 +190,17 @@ async fn essential_writes_pass_the_alarm_until_half_of_the_reserve() {
 }
 
 #[tokio::test]
+async fn the_grants_of_tenants_are_not_essential() {
+    let world = World::with(&[CHEAP_BCRYPT]).await;
+    set_table(&world.adapter, "a 1MiB a/").await;
+    let (root, alice) = connect(&world.adapter).enable_auth().await;
+    assert_eq!(root.error_of("Maintenance/Alarm", AlarmRequest { action: 1, member_id: 1, alarm: 1 }).await, "");
+    let grant =
+        async |client: &Client| client.error_of("Lease/LeaseGrant", LeaseGrantRequest { id: 0, ttl: 600 }).await;
+    assert_eq!([grant(&root).await, grant(&alice).await], ["", NO_SPACE]);
+}
+
+#[tokio::test]
 async fn a_total_above_the_flag_raises_no_alarm_and_keeps_none() {
     let journal = MemoryJournal::new("partitions");
     let flags = ["--quota-backend-bytes=10000", "--auto-disarm"];
@@ -147,7 +210,7 @@ async fn a_total_above_the_flag_raises_no_alarm_and_keeps_none() {
     for key in [LEASE, POD, "/registry/secrets/s"] {
         one.put(key, &"v".repeat(7000)).await.unwrap();
     }
-    one.put("/registry/events/e", &"v".repeat(13_000)).await.unwrap();
+    one.put("/registry/events/e", &"v".repeat(16_000)).await.unwrap();
 
     // The first requests after the start already meet the table and its sizes.
     let one = one.restart(&journal).await;

@@ -18,6 +18,7 @@ use tokio::task::JoinSet;
 use tonic::transport::Endpoint;
 
 use crate::faulty_journal::FaultyJournal;
+use crate::space::NO_SPACE;
 use crate::transport::{Authority, start_secured};
 use crate::users::{ANONYMOUS, CHEAP_BCRYPT, Client, DENIED, certified, connect};
 use crate::world::{Watching, World, bytes, config, from};
@@ -51,21 +52,99 @@ async fn only_users_can_append_to_the_journal() {
     assert_eq!(nobody.error_of("Lease/LeaseGrant", LeaseGrantRequest { id: 0, ttl: 9 }).await, DENIED);
 }
 
+/// An adapter with little memory, and clients of `root` and of the tenants `alice` and `bob`, each with a connection.
+async fn with_tenants(flags: &[&str]) -> (World, [Client; 3]) {
+    let config = config(&[&[CHEAP_BCRYPT], flags].concat(), "http://127.0.0.1:0");
+    let world = World::of(Config { memory_bytes: 32 << 20, ..config }).await;
+    let (root, _) = connect(&world.adapter).enable_auth().await;
+    root.add_user("bob", "a").await;
+    let log_in = async |name| connect(&world.adapter).log_in(name, name).await.unwrap();
+    let clients = [root, log_in("alice").await, log_in("bob").await];
+    (world, clients)
+}
+
+/// The quota holds a thousand leases. The store has no partitions, so all writes would stop if the leases filled it.
 #[tokio::test]
-async fn the_watchers_of_tenants_leave_memory_for_those_of_root() {
-    let world = World::of(Config { memory_bytes: 32 << 20, ..config(&[CHEAP_BCRYPT], "http://127.0.0.1:0") }).await;
-    let (root, alice) = connect(&world.adapter).enable_auth().await;
+async fn the_leases_of_a_tenant_leave_some_for_the_others() {
+    let (world, [root, alice, bob]) = with_tenants(&["--quota-backend-bytes=320000"]).await;
+    let grant =
+        async |client: &Client, id| client.error_of("Lease/LeaseGrant", LeaseGrantRequest { id, ttl: 600 }).await;
+    for id in 1..=100 {
+        assert_eq!(grant(&alice, id).await, "");
+    }
+    assert_eq!([grant(&alice, 0).await, grant(&bob, 0).await, grant(&root, 0).await], [NO_SPACE, "", ""]);
+    assert_eq!(world.adapter.shared.replica.view.logical_bytes(), 102 * 320);
+    for id in 1..=2 {
+        assert_eq!(alice.error_of("Lease/LeaseRevoke", LeaseRevokeRequest { id }).await, "");
+    }
+    assert_eq!(grant(&alice, 0).await, "");
+}
+
+#[tokio::test]
+async fn the_streams_of_a_tenant_leave_memory_for_those_of_others() {
+    let (world, [_, alice, bob]) = with_tenants(&[]).await;
+    let mut streams = Vec::new();
+    while !world.adapter.shared.memory.connections.is_full() {
+        let alice = Client { channel: connect(&world.adapter).channel, ..alice.clone() };
+        assert_eq!(alice.put("a/1").await, "");
+        while let Ok(stream) = Watching::with_token(&alice.channel, alice.token.as_deref()).await {
+            streams.push(stream);
+        }
+    }
+    assert_eq!(bob.put("a/1").await, "");
+    // Any connection may open ten.
+    for _ in 0..20 {
+        streams.push(Watching::with_token(&bob.channel, bob.token.as_deref()).await.unwrap());
+    }
+}
+
+/// The events exceed the tenant's limit several times.
+#[tokio::test]
+async fn a_tenant_at_its_limit_for_events_misses_none() {
+    const KEYS: usize = 100;
+    const WATCHERS: usize = 500;
+    let (world, [_, alice, _]) = with_tenants(&[]).await;
+    let success = (0..KEYS).map(|number| op(Request::RequestPut(put_of(&format!("a/{number}"))))).collect();
+    assert_eq!(alice.error_of("KV/Txn", TxnRequest { success, ..Default::default() }).await, "");
+    let mut watching = Watching::with_token(&alice.channel, alice.token.as_deref()).await.unwrap();
+    for _ in 0..WATCHERS {
+        assert!(!watching.create(from("a/", 0)).await.canceled);
+    }
+    let delete = DeleteRangeRequest { key: bytes("a/"), range_end: bytes("a0"), prev_kv: false };
+    assert_eq!(alice.error_of("KV/DeleteRange", delete).await, "");
+    let mut served = std::collections::BTreeSet::new();
+    while served.len() < WATCHERS {
+        let response = watching.next().await;
+        assert!(response.events.len() == KEYS && served.insert(response.watch_id));
+    }
+    assert_eq!(world.adapter.shared.replica.hub.counts(), (WATCHERS, 0));
+}
+
+#[tokio::test]
+async fn the_watchers_of_a_tenant_leave_memory_for_those_of_others() {
+    let (_world, [root, alice, bob]) = with_tenants(&[]).await;
     let long = from(&format!("a/{}", "x".repeat(50 << 10)), 0);
     let mut streams = Vec::new();
-    for _ in 0..20 {
-        let mut watching = Watching::with_token(&alice.channel, alice.token.as_deref()).await.unwrap();
-        while !watching.create(long.clone()).await.canceled {}
+    // Creates watchers on a new stream until one is refused, and returns how many it got.
+    let mut fill = async |client: &Client| {
+        let (mut watching, mut count) =
+            (Watching::with_token(&client.channel, client.token.as_deref()).await.unwrap(), 0);
+        while !watching.create(long.clone()).await.canceled {
+            count += 1;
+        }
         streams.push(watching);
+        count
+    };
+    for _ in 0..20 {
+        fill(&alice).await;
     }
-    let mut watching = Watching::with_token(&root.channel, root.token.as_deref()).await.unwrap();
-    for _ in 0..3 {
-        assert!(!watching.create(long.clone()).await.canceled);
+    assert!(fill(&bob).await >= 3);
+    // Many tenants together take it all, but not from root.
+    for name in (0..20).map(|number| format!("tenant-{number}")) {
+        root.add_user(&name, "a").await;
+        fill(&bob.log_in(&name, &name).await.unwrap()).await;
     }
+    assert!(fill(&root).await >= 3);
 }
 
 #[tokio::test]

@@ -99,7 +99,7 @@ impl Client {
         Ok(Client { token: Some(answer.token), ..self.clone() })
     }
 
-    async fn add_user(&self, name: &str, role: &str) {
+    pub async fn add_user(&self, name: &str, role: &str) {
         let request = AuthUserAddRequest { name: name.into(), password: name.into(), ..Default::default() };
         self.ask::<()>("Auth/UserAdd", request).await.unwrap();
         let request = AuthUserGrantRoleRequest { user: name.into(), role: role.into() };

@@ -68,15 +68,16 @@ pub fn validate_range(range: &Range) -> Result<(), Invalid> {
     Ok(())
 }
 
-/// Bytes that a lease counts against the quota.
-pub const LEASE_BYTES: u64 = 64;
+/// Bytes that a lease counts against the quota: about the memory that the state and the lease clock need for it.
+pub const LEASE_BYTES: u64 = 320;
 
 /// Bytes that etcd counts against the quota before it admits a command.
 pub fn quota_cost(command: &Command) -> u64 {
+    const GRANT_BYTES: u64 = 64;
     match command {
         Command::Put(put) => put_cost(put),
         Command::Txn(txn) => txn_cost(txn),
-        Command::LeaseGrant { .. } => LEASE_BYTES,
+        Command::LeaseGrant { .. } => GRANT_BYTES,
         _ => 0,
     }
 }

@@ -222,7 +222,9 @@ impl<'a> Application<'a> {
             Effect::Write(changes) => self.changes = changes,
             Effect::Compact(revision) => state.compact_revision = revision,
             Effect::Grant { id, ttl } => {
-                let lease = Lease { ttl, renewed_at: position, keys: BTreeSet::new() };
+                let caller = self.body.caller(self.next).filter(|caller| state.auth.check_root(caller).is_err());
+                let tenant = caller.map(|caller| state.tenant_leases.add(&caller.user));
+                let lease = Lease { ttl, renewed_at: position, keys: BTreeSet::new(), tenant };
                 state.sums.leases = state.sums.leases.wrapping_add(hash::of_lease(id, &lease));
                 state.leases.insert(id, lease);
                 applied.dirty.insert(MetaKey::Lease(id));
@@ -242,6 +244,9 @@ impl<'a> Application<'a> {
                 if let Some(lease) = state.leases.remove(&id) {
                     state.sums.leases = state.sums.leases.wrapping_sub(hash::of_lease(id, &lease));
                     applied.dirty.insert(MetaKey::Lease(id));
+                    if let Some(user) = &lease.tenant {
+                        state.tenant_leases.remove(user);
+                    }
                     self.ended.push(lease);
                 }
                 self.changes = changes;

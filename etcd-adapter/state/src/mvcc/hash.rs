@@ -148,7 +148,7 @@ mod tests {
     fn the_hash_of_each_kind_of_record_is_stable() {
         let at = At { main: 7, sub: 1 };
         let version = Version { at, create: 3, version: 2, lease: -5, size: 1, digest: of_value(b"v") };
-        let lease = Lease { ttl: 60, renewed_at: Position(9), keys: Default::default() };
+        let lease = Lease { ttl: 60, renewed_at: Position(9), keys: Default::default(), tenant: None };
         let producer = producer();
         let member = Member {
             id: 8,

@@ -165,6 +165,7 @@ pub struct Index {
     tree: Tree<Versions>,
     /// The place of the newest version. A read at this bound or later sees exactly the keys that are live now.
     newest: At,
+    written_bytes: u64,
     deltas: VecDeque<Group>,
     /// Number of deltas in all groups.
     deltas_len: usize,
@@ -200,6 +201,12 @@ impl Index {
     /// The logical size of all versions in the index, in bytes.
     pub fn logical_bytes(&self) -> u64 {
         self.tree.live().logical_bytes
+    }
+
+    /// The logical size of all versions that were ever added to this index. It never falls, so the difference between
+    /// two readings bounds how much any range of keys has grown between them.
+    pub fn written_bytes(&self) -> u64 {
+        self.written_bytes
     }
 
     /// A key's last version, which may be a tombstone.
@@ -249,6 +256,16 @@ impl Index {
             true
         });
         next
+    }
+
+    /// The first key at or after `from` that has a version, even if the key is deleted.
+    pub fn first_key(&self, from: &[u8]) -> Option<&Key> {
+        let mut first = None;
+        self.tree.walk(from, &mut |key, _| {
+            first = Some(key);
+            false
+        });
+        first
     }
 
     /// The first live key at or after `from`.
@@ -347,6 +364,7 @@ impl Index {
         let mut replaced = None;
         let mut was_prunable = false;
         let logical_bytes = cost(key, &version);
+        self.written_bytes += logical_bytes;
         let existed = self.tree.update(key, |versions| {
             debug_assert!(versions.latest.at < version.at, "versions come in order");
             replaced = versions.is_live().then_some(versions.latest);

@@ -4,11 +4,52 @@
 //! its own clock and then proposes the expiry ([`crate::command::Command::Expire`]). The proposal names the position of
 //! the renewal from which the adapter measured, and has no effect if the lease was renewed after that position.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use proto::Position;
 
 use super::ids;
 use super::state::State;
 use super::types::{Answer, Refusal};
+
+/// How many leases each user without the role `root` has, so that admission can give each a fair share.
+#[derive(Clone, Debug, Default)]
+pub struct TenantLeases {
+    by_user: BTreeMap<Arc<str>, u64>,
+    total: u64,
+}
+
+impl TenantLeases {
+    pub fn of(&self, user: &str) -> u64 {
+        self.by_user.get(user).copied().unwrap_or(0)
+    }
+
+    pub fn total(&self) -> u64 {
+        self.total
+    }
+
+    pub fn by_user(&self) -> &BTreeMap<Arc<str>, u64> {
+        &self.by_user
+    }
+
+    /// Counts a lease. Returns the copy of the name that all leases of the user share.
+    pub(super) fn add(&mut self, user: &str) -> Arc<str> {
+        let user = self.by_user.get_key_value(user).map_or_else(|| user.into(), |(known, _)| known.clone());
+        *self.by_user.entry(user.clone()).or_default() += 1;
+        self.total += 1;
+        user
+    }
+
+    pub(super) fn remove(&mut self, user: &str) {
+        let Some(count) = self.by_user.get_mut(user) else { return };
+        *count -= 1;
+        self.total -= 1;
+        if *count == 0 {
+            self.by_user.remove(user);
+        }
+    }
+}
 
 /// Chooses the id of a new lease. If the client requested an `id`, returns that id unless a lease already has it. If
 /// `id` is 0, derives a free positive id from the entry's `position` and the command's `index` in that entry, so that

@@ -11,6 +11,7 @@ use proto::{NodeId, Position};
 
 use super::auth::Auth;
 use super::hash;
+use super::lease::TenantLeases;
 use super::members::{Member, Producer, Registry};
 pub use super::meta_key::MetaKey;
 use super::state::State;
@@ -99,6 +100,9 @@ fn lease_record(lease: &Lease) -> Vec<u8> {
     let mut out = Vec::with_capacity(16);
     put_int(&mut out, lease.ttl);
     put_uint(&mut out, lease.renewed_at.0);
+    if let Some(user) = &lease.tenant {
+        put_bytes(&mut out, user.as_bytes());
+    }
     out
 }
 
@@ -211,7 +215,7 @@ impl Restore {
     pub fn import(imported: Imported) -> Restore {
         let mut state = State::new(0);
         (state.revision, state.compact_revision) = (imported.revision, imported.compact_revision);
-        let lease = |ttl| Lease { ttl, renewed_at: Position::NONE, keys: Default::default() };
+        let lease = |ttl| Lease { ttl, renewed_at: Position::NONE, keys: Default::default(), tenant: None };
         state.leases = imported.leases.into_iter().map(|(id, ttl)| (id, lease(ttl))).collect();
         state.alarms = imported.alarms.into_iter().collect();
         state.auth = imported.auth;
@@ -229,7 +233,7 @@ impl Restore {
         let reader = FieldReader::new(bytes);
         match key {
             MetaKey::Scalars => self.scalars(reader)?,
-            MetaKey::Lease(id) => drop(self.state.leases.insert(id, lease(reader)?)),
+            MetaKey::Lease(id) => drop(self.state.leases.insert(id, lease(reader, &mut self.state.tenant_leases)?)),
             MetaKey::Producer(id) => drop(self.state.registry.producers.insert(id, producer(reader)?)),
             MetaKey::Member(id) => drop(self.state.registry.members.insert(id, member(id, reader)?)),
             MetaKey::Past => past(reader, &mut self.state.registry)?,
@@ -304,10 +308,11 @@ impl Restore {
     }
 }
 
-fn lease(mut reader: FieldReader) -> Result<Lease, Malformed> {
-    let lease = Lease { ttl: reader.int()?, renewed_at: Position(reader.uint()?), keys: Default::default() };
+fn lease(mut reader: FieldReader, tenants: &mut TenantLeases) -> Result<Lease, Malformed> {
+    let (ttl, renewed_at) = (reader.int()?, Position(reader.uint()?));
+    let tenant = if reader.left() > 0 { Some(tenants.add(&reader.text()?)) } else { None };
     reader.end()?;
-    Ok(lease)
+    Ok(Lease { ttl, renewed_at, keys: Default::default(), tenant })
 }
 
 fn producer(mut reader: FieldReader) -> Result<Producer, Malformed> {

@@ -48,6 +48,7 @@ pub use content::ContentHash;
 pub use hashkv::{HashKv, KvHash};
 pub use index::{Index, VERSION_BYTES};
 pub use key_range::KeyRange;
+pub use lease::TenantLeases;
 pub use members::{Member, Producer};
 pub use meta::{Imported, MetaKey, Restore, Unusable, read_scalars};
 pub use range::{Found, RangeScan, Selection};

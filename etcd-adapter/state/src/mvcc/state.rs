@@ -12,6 +12,7 @@ use super::alarms::Alarms;
 use super::auth::Auth;
 use super::hash::{self, Sums};
 use super::index::Index;
+use super::lease::TenantLeases;
 use super::members::{Member, Producer, Registry};
 use super::types::{Alarm, Lease, Refusal, Revision};
 use crate::command::LEASE_BYTES;
@@ -26,6 +27,7 @@ pub struct State {
     pub(super) level: u32,
     pub(super) index: Index,
     pub(super) leases: BTreeMap<i64, Lease>,
+    pub(super) tenant_leases: TenantLeases,
     pub(super) registry: Registry,
     pub(super) alarms: Alarms,
     pub(super) downgrade: Option<String>,
@@ -49,6 +51,7 @@ impl State {
             level: 1,
             index: Index::default(),
             leases: BTreeMap::new(),
+            tenant_leases: TenantLeases::default(),
             registry: Registry::default(),
             alarms: Alarms::default(),
             downgrade: None,
@@ -138,6 +141,10 @@ impl State {
 
     pub fn leases(&self) -> &BTreeMap<i64, Lease> {
         &self.leases
+    }
+
+    pub fn tenant_leases(&self) -> &TenantLeases {
+        &self.tenant_leases
     }
 
     pub fn lease(&self, id: i64) -> Option<&Lease> {

@@ -348,6 +348,9 @@ pub struct Lease {
     /// The live keys attached to the lease. They are not in the lease's stored record, because they are rebuilt from
     /// the versions.
     pub keys: BTreeSet<Key>,
+    /// The user that was granted the lease, if that user lacked the role `root`. Only admission reads it, so it is not
+    /// part of the state hash. etcd's files cannot hold it.
+    pub tenant: Option<Arc<str>>,
 }
 
 /// One item of MemberList.

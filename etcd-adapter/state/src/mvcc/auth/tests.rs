@@ -50,8 +50,8 @@ fn state(permissions: &[(Access, Keys)]) -> State {
         change(&mut state.auth, command).unwrap();
     }
     let keys = BTreeSet::from([Key::from(&b"secret"[..])]);
-    state.leases.insert(1, Lease { ttl: 60, renewed_at: Position(1), keys });
-    state.leases.insert(2, Lease { ttl: 60, renewed_at: Position(1), keys: BTreeSet::new() });
+    state.leases.insert(1, Lease { ttl: 60, renewed_at: Position(1), keys, tenant: None });
+    state.leases.insert(2, Lease { ttl: 60, renewed_at: Position(1), keys: BTreeSet::new(), tenant: None });
     state
 }
 
