@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use etcd_replica::partitions::TABLE_KEY;
-use local_cluster::kubernetes::{Component, ControlPlane, Intervals, Programs, TOKEN};
+use local_cluster::kubernetes::{Component, ControlPlane, Intervals, Programs, Storage, TOKEN};
 use local_cluster::{Adapter, Channel, repository};
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::maintenance_client::MaintenanceClient;
@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep};
 use crate::support::{Stack, TIMEOUT};
 
 pub const PODS: &str = "/api/v1/namespaces/default/pods";
+pub const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 pub const NODE_LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
 
 /// The status and the message of an API server's refusal. The status is 0 if there was no answer.
@@ -50,6 +51,18 @@ pub fn pod(name: &str) -> Value {
     json!({ "metadata": { "name": name }, "spec": { "containers": [{ "name": "main", "image": "none" }] } })
 }
 
+/// The definition of the custom resource `Widget` in this group.
+pub fn widgets(group: &str) -> Value {
+    let schema = json!({ "openAPIV3Schema": { "type": "object", "x-kubernetes-preserve-unknown-fields": true } });
+    json!({
+        "metadata": { "name": format!("widgets.{group}") },
+        "spec": {
+            "group": group, "scope": "Namespaced", "names": { "plural": "widgets", "kind": "Widget" },
+            "versions": [{ "name": "v1", "served": true, "storage": true, "schema": schema }],
+        },
+    })
+}
+
 /// A client of one API server. It repeats no request.
 #[derive(Clone)]
 pub struct Api {
@@ -61,8 +74,13 @@ impl Api {
     /// Starts an API server on the adapter with the same number, and waits until it is ready. It compacts every ten
     /// seconds.
     pub async fn start(stack: &Stack, number: usize, flags: &[String]) -> (Component, Api) {
+        Api::start_on(stack, number, &stack.storage(number), flags).await
+    }
+
+    /// Like `start`, on any storage.
+    pub async fn start_on(stack: &Stack, number: usize, storage: &Storage, flags: &[String]) -> (Component, Api) {
         let intervals = Intervals { compaction: Duration::from_secs(10), ..Intervals::default() };
-        let server = stack.plane.api_server_with(number, &stack.storage(number), &intervals, flags).unwrap();
+        let server = stack.plane.api_server_with(number, storage, &intervals, flags).unwrap();
         // The call fails harmlessly if the provider is installed already.
         let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
         let authority = Certificate::from_pem(&std::fs::read(stack.plane.authority()).unwrap()).unwrap();

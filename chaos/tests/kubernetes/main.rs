@@ -1,8 +1,8 @@
 //! Real API servers, a scheduler and controllers, with their state in adapters.
 //!
-//! Building these Kubernetes programs takes long, so only `make test-kubernetes` runs these tests. The exception is
-//! `prebuilt.rs`, which is part of `make test-all`. Each file tests one topic, and all files are compiled into one test
-//! binary.
+//! Building these Kubernetes programs takes long, so only `make test-kubernetes` runs these tests. The exceptions are
+//! `prebuilt.rs` and `quotas.rs`, which are part of `make test-all`. Each file tests one topic, and all files are
+//! compiled into one test binary.
 
 // `unwrap` is the clearest way for a test to fail.
 #![allow(clippy::unwrap_used)]
@@ -14,6 +14,7 @@ mod moved;
 mod one_server;
 mod partitions;
 mod prebuilt;
+mod quotas;
 mod scheduled;
 mod separate_journal;
 mod support;

@@ -10,7 +10,9 @@ use local_cluster::{Adapter, get};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use crate::api::{Api, NODE_LEASES, PODS, Store, is_full, pod, prebuilt_plane, until, version_of};
+use crate::api::{
+    Api, DEFINITIONS, NODE_LEASES, PODS, Store, is_full, pod, prebuilt_plane, until, version_of, widgets,
+};
 use crate::support::{Stack, TIMEOUT, adapters};
 
 const EVENT_BYTES: usize = 16 << 10;
@@ -162,15 +164,7 @@ async fn a_hundred_moves_end_no_watch_and_lose_no_change() {
     let (first, one) = Api::start(&stack, 0, &[]).await;
     let (second, other) = Api::start(&stack, 1, &[]).await;
     let (apis, store) = ([&one, &other], Store::of(&stack.deployment[1]));
-    let schema = json!({ "openAPIV3Schema": { "type": "object", "x-kubernetes-preserve-unknown-fields": true } });
-    let definition = json!({
-        "metadata": { "name": "widgets.example.com" },
-        "spec": {
-            "group": "example.com", "scope": "Namespaced", "names": { "plural": "widgets", "kind": "Widget" },
-            "versions": [{ "name": "v1", "served": true, "storage": true, "schema": schema }],
-        },
-    });
-    one.create("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", definition).await.unwrap();
+    one.create(DEFINITIONS, widgets("example.com")).await.unwrap();
     one.create("/api/v1/namespaces", json!({ "metadata": { "name": "noisy" } })).await.unwrap();
     for (number, api) in apis.into_iter().enumerate() {
         until("widgets are served", async || api.get(&format!("{WIDGETS}?resourceVersion=0")).await.is_ok()).await;

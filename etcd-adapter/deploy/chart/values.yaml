@@ -11,6 +11,9 @@ clusterDomain: cluster.local
 # "[::]" in a cluster with IPv6.
 listenAddress: 0.0.0.0
 priorityClassName: ""
+# The adapters compact the history that is older than this, because the API servers of tenants may not. With "0", only
+# clients with the role `root` compact.
+compactionRetention: 5m
 
 # Nodes and adapters are always spread evenly over machines. They are spread over zones where possible, or, with
 # `required`, they wait for a machine in the right zone. Then every machine needs the label.
@@ -41,7 +44,7 @@ adapter:
   replicas: 3
   # The tmpfs of the store: 1.2 times the quota (2 GiB) plus 512 MiB. Its content counts towards a memory limit.
   storeSize: 3Gi
-  # More flags of etcd-adapter, such as --quota-backend-bytes or --auto-compaction-retention.
+  # More flags of etcd-adapter, such as --quota-backend-bytes.
   extraArgs: []
   resources:
     requests: {cpu: 100m, memory: 1Gi}

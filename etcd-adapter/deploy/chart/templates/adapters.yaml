@@ -43,6 +43,7 @@ spec:
             - --name=$(POD)
             - --journal={{ $journal }}
             - --data-dir=/store/data
+            - --auto-compaction-retention={{ $.Values.compactionRetention }}
             - --listen-client-urls={{ $scheme }}://{{ $.Values.listenAddress }}:2379
             - --advertise-client-urls={{ $scheme }}://{{ $host }}:2379
             - --listen-metrics-urls=http://{{ $.Values.listenAddress }}:2381
