@@ -263,10 +263,13 @@ impl Node {
     /// Fails unless the node `id` answers at `address`.
     pub async fn check_address(&self, id: u64, address: &str) -> Result<(), Refusal> {
         let advice = "check the address, and start the node there first";
-        let there =
-            self.forming.ask(address).await.map_err(|why| {
-                Refusal::new(Reason::NotReady, format!("no node answers at {address} ({why}): {advice}"))
-            })?;
+        // Ask twice, because one timeout may only mean that a machine has stalled.
+        let answer = match self.forming.ask(address).await {
+            Err(_) => self.forming.ask(address).await,
+            answer => answer,
+        };
+        let silent = |why| Refusal::new(Reason::Invalid, format!("no node answers at {address} ({why}): {advice}"));
+        let there = answer.map_err(silent)?;
         if there.node_id.0 == id {
             return Ok(());
         }
