@@ -30,6 +30,7 @@ spec:
     - etcd-adapter
     - --name=cp1
     - --data-dir=/run/etcd-adapter
+    - --record-dir=/var/lib/etcd-adapter
     - --journal-endpoints=10.0.0.1:7400,10.0.0.2:7400,10.0.0.3:7400
     - --journal-ca-file=/etc/etcd-adapter/ca.crt
     - --journal-cert-file=/etc/etcd-adapter/tls.crt
@@ -67,6 +68,7 @@ spec:
     volumeMounts:
     - {name: certificates, mountPath: /etc/etcd-adapter, readOnly: true}
     - {name: store, mountPath: /run/etcd-adapter}
+    - {name: record, mountPath: /var/lib/etcd-adapter}
   volumes:
   - name: certificates
     hostPath: {path: /etc/etcd-adapter, type: Directory}
@@ -74,3 +76,6 @@ spec:
   # mounts a tmpfs of 3 GiB there at each boot.
   - name: store
     hostPath: {path: /run/etcd-adapter, type: Directory}
+  # After a reboot, one small file here tells the adapter which cluster it has served. The package creates the folder.
+  - name: record
+    hostPath: {path: /var/lib/etcd-adapter, type: Directory}

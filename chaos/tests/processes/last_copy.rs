@@ -122,6 +122,36 @@ async fn no_empty_cluster_begins_where_one_has_existed() {
     joining.wait_ready().await.unwrap();
 }
 
+/// The nodes return on their volumes from before a restore, and a reboot has emptied the adapter's data directory.
+#[tokio::test]
+async fn an_adapter_without_its_store_refuses_an_older_journal() {
+    let deployment = Deployment::separate(1).nodes(one_node()).prepare().await.unwrap();
+    let (adapter, node) = (&deployment[0], deployment.cluster().node(0));
+    adapter.set_flag("record-dir", deployment.dir().join("record").to_str().unwrap());
+    deployment.start().await.unwrap();
+    deployment.client(0).put("key", VALUE).await.unwrap();
+    let [old, new] = ["old", "new"].map(|name| deployment.dir().join(name));
+    let change_volume = |keep_as: &Path, next: Option<&Path>| {
+        node.kill9();
+        std::fs::rename(node.dir(), keep_as).unwrap();
+        next.into_iter().for_each(|next| std::fs::rename(next, node.dir()).unwrap());
+        node.start().unwrap();
+    };
+    change_volume(&old, None);
+    deployment.cluster().wait_ready().await.unwrap();
+    let mut restore = Command::new(local_cluster::sibling_program("etcd-adapter").unwrap());
+    restore.args(["restore", "--replace", "--from", &adapter.client_url()]);
+    assert!(restore.env("JOURNAL_ENDPOINTS", node.endpoint().to_string()).status().unwrap().success());
+    wait_until("the adapter has followed", async || adapter.client().put("key", "new").await.is_ok()).await;
+
+    adapter.wipe().unwrap();
+    change_volume(&new, Some(&old));
+    adapter.start().unwrap();
+    wait_unready(adapter, "cannot-continue", "is older than").await;
+    change_volume(&old, Some(&new));
+    adapter.wait_ready().await.unwrap();
+}
+
 /// Copies the node's data directory while the node is paused. The copy is a survivor that falls behind.
 fn survivor(cluster: &Cluster) -> PathBuf {
     let (node, copy) = (cluster.node(0), cluster.dir().join("survivor"));

@@ -244,6 +244,9 @@ impl Settings {
         if journal_endpoints.iter().any(|address| check_address(address).is_err()) {
             return Err(invalid("journal-endpoints", "write host:port,...".into()));
         }
+        // The node's directory names the cluster (`own_cluster`). A member with separate nodes needs the record for that.
+        let is_record_volatile = !config.shares_disk && !journal_endpoints.is_empty();
+        config.record_dir = is_record_volatile.then(|| data_dir.join("member/adapter"));
         Ok(Settings {
             wal_dir: given.text("wal-dir").map(PathBuf::from),
             force_new_cluster: is_on("force-new-cluster")?,

@@ -1,6 +1,6 @@
 //! The record in an adapter's data directory: which journal the adapter runs on. It is written before the adapter
 //! serves. With it, the adapter recognises a journal that is not the continuation of its cluster, even if the store is
-//! empty or damaged.
+//! empty or damaged. A second copy in `--record-dir` outlasts a data directory on tmpfs.
 
 use std::io;
 

@@ -99,10 +99,8 @@ impl Journey {
         let old = self.operator.replacing("10.0.2.1", "10.0.0.11");
         let before = old.run(&self.backup.block("Move a cluster", "snapshot save")).await.unwrap();
         drop(etcd);
-        self.on_all(
-            "while pgrep --exact etcd >/dev/null; do sleep 0.1; done; find /run/etcd-adapter -mindepth 1 -delete",
-        )
-        .await;
+        self.on_all("while pgrep --exact etcd >/dev/null; do sleep 0.1; done").await;
+        self.on_all("find /run/etcd-adapter /var/lib/etcd-adapter -mindepth 1 -delete").await;
         self.operator.run("systemctl stop etcd-archiver; journal delete --yes --force kubernetes").await.unwrap();
         self.operator.run(&self.backup.block("Import", "etcd-adapter import")).await.unwrap();
         self.on_all("systemctl enable --now etcd-adapter").await;

@@ -44,6 +44,7 @@ spec:
             - --journal={{ $journal }}
             - --data-dir=/store/data
             - --auto-compaction-retention={{ $.Values.compactionRetention }}
+            - --record-dir=/record
             - --listen-client-urls={{ $scheme }}://{{ $.Values.listenAddress }}:2379
             - --advertise-client-urls={{ $scheme }}://{{ $host }}:2379
             - --listen-metrics-urls=http://{{ $.Values.listenAddress }}:2381
@@ -72,12 +73,15 @@ spec:
           resources: {{ toJson $values.resources }}
           volumeMounts:
             - {name: store, mountPath: /store}
+            - {name: record, mountPath: /record}
             - {name: tls, mountPath: /tls}
             {{- if $.Values.tls.clients }}
             - {name: server, mountPath: /server}
             {{- end }}
       volumes:
         - {name: store, emptyDir: {medium: Memory, sizeLimit: {{ $values.storeSize }}}}
+        # This one is on the machine's disk, so the pod still knows its cluster after a reboot.
+        - {name: record, emptyDir: {}}
         {{- include "journal.certificate" (list $ "tls" $values.component) | nindent 8 }}
         {{- if $.Values.tls.clients }}
         {{- include "journal.certificate" (list $ "server" "server") | nindent 8 }}

@@ -28,11 +28,18 @@ pub struct Directory {
     store: PathBuf,
     /// A store that is being filled.
     new: PathBuf,
+    /// Holds a second copy of the record.
+    record_dir: Option<PathBuf>,
 }
 
 impl Directory {
     pub fn below(data: &Path) -> Directory {
-        Directory { data: data.to_owned(), store: data.join("store"), new: data.join("store.new") }
+        Directory { data: data.to_owned(), store: data.join("store"), new: data.join("store.new"), record_dir: None }
+    }
+
+    /// Also keeps the record in this directory, and reads it from there if the data directory has none.
+    pub fn with_record_dir(self, record_dir: Option<PathBuf>) -> Directory {
+        Directory { record_dir, ..self }
     }
 }
 
@@ -74,22 +81,25 @@ impl DataDirectory for Directory {
     }
 
     fn record(&self) -> io::Result<Option<Record>> {
-        let file = self.data.join(RECORD);
-        match std::fs::read(&file).and_then(|bytes| Record::decode(&bytes)) {
-            Ok(record) => Ok(Some(record)),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(io::Error::new(error.kind(), format!("{}: {error}", file.display()))),
+        match (read_record(&self.data)?, &self.record_dir) {
+            (None, Some(dir)) => read_record(dir),
+            (record, _) => Ok(record),
         }
     }
 
     fn keep_record(&self, record: &Record) -> io::Result<()> {
-        // Synced, because the data directory may be on a disk, where a power failure could leave an empty file.
-        let new = self.data.join(NEW_RECORD);
-        let mut file = File::create(&new)?;
-        file.write_all(&record.encode()?)?;
-        file.sync_all()?;
-        std::fs::rename(new, self.data.join(RECORD))?;
-        File::open(&self.data)?.sync_all()
+        // The copy on the disk is written first, so that it is never the older one. It is read only after the store is
+        // lost, so it says nothing about the store. An unchanged record is not written again, because a full disk must
+        // not keep an adapter from starting.
+        let keep = |dir: &Path, record: &Record| match read_record(dir) {
+            Ok(Some(kept)) if kept == *record => Ok(()),
+            _ => std::fs::create_dir_all(dir).and_then(|()| write_record(dir, record)),
+        };
+        if let Some(dir) = &self.record_dir {
+            let kept = keep(dir, &Record { is_ahead: false, ..record.clone() });
+            kept.map_err(|error| io::Error::new(error.kind(), format!("--record-dir {}: {error}", dir.display())))?;
+        }
+        keep(&self.data, record)
     }
 
     fn has_etcd_files(&self) -> bool {
@@ -130,12 +140,33 @@ impl DataDirectory for Directory {
         // The record goes last, so that no store is left without it.
         self.discard()?;
         let files = [IDENTITY, served::FILE, BALLAST, NEW_RECORD, RECORD];
-        files.iter().try_for_each(|file| done(std::fs::remove_file(self.data.join(file))))
+        let mut files =
+            self.record_dir.iter().map(|dir| dir.join(RECORD)).chain(files.map(|file| self.data.join(file)));
+        files.try_for_each(|file| done(std::fs::remove_file(file)))
     }
 
     fn place(&self) -> String {
         self.store.display().to_string()
     }
+}
+
+fn read_record(dir: &Path) -> io::Result<Option<Record>> {
+    let file = dir.join(RECORD);
+    match std::fs::read(&file).and_then(|bytes| Record::decode(&bytes)) {
+        Ok(record) => Ok(Some(record)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(io::Error::new(error.kind(), format!("{}: {error}", file.display()))),
+    }
+}
+
+fn write_record(dir: &Path, record: &Record) -> io::Result<()> {
+    // Synced, because the directory may be on a disk, where a power failure could leave an empty file.
+    let new = dir.join(NEW_RECORD);
+    let mut file = File::create(&new)?;
+    file.write_all(&record.encode()?)?;
+    file.sync_all()?;
+    std::fs::rename(new, dir.join(RECORD))?;
+    File::open(dir)?.sync_all()
 }
 
 /// Whether this is the data directory of an adapter, or a store that an adapter has set aside.

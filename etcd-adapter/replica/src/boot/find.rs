@@ -337,7 +337,8 @@ pub(super) fn check_continues(record: &Record, description: &Description) -> Res
     } else {
         format!(
             "the journal `{name}` is not a replacement of the journal `{}` that this adapter has run on: {RESTORE}. \
-             If the new journal has the data that you want, move this adapter's data directory away instead",
+             If the new journal has the data that you want, move this adapter's data directory away instead, and \
+             empty its --record-dir",
             record.name
         )
     }))

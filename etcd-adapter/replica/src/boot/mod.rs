@@ -190,11 +190,7 @@ async fn delete(
 
 /// Records the journal that the adapter runs on. Call it before the adapter serves or proposes anything.
 pub fn record(config: &Config, env: &Env, description: &Description) -> anyhow::Result<()> {
-    let (data_directory, record) = (data_directory(config, env), Record::of(description));
-    if data_directory.record()?.as_ref() != Some(&record) {
-        data_directory.keep_record(&record).context("cannot write the record")?;
-    }
-    Ok(())
+    data_directory(config, env).keep_record(&Record::of(description)).context("cannot write the record")
 }
 
 /// Records that the recorded journal has another history than this adapter has served.
@@ -244,7 +240,9 @@ pub fn data_directory(config: &Config, env: &Env) -> Arc<dyn DataDirectory> {
     match (&env.data_directory, &config.source) {
         (Some(data_directory), _) => data_directory.clone(),
         (None, Source::Ephemeral) => Arc::new(InMemory::default()),
-        (None, Source::Cluster(_)) => Arc::new(directory::Directory::below(&config.data_dir)),
+        (None, Source::Cluster(_)) => {
+            Arc::new(Directory::below(&config.data_dir).with_record_dir(config.record_dir.clone()))
+        }
     }
 }
 

@@ -31,6 +31,7 @@ pub const ETCD_FLAGS: &str = include_str!("etcd-flags.txt");
 pub const FLAGS: &[Flag] = &[
     flag(IDENTITY, "name", "NAME", "default", "The name of this adapter; must be unique among the journal's adapters"),
     flag(IDENTITY, "data-dir", "DIR", "", "Directory of the local store, ideally on tmpfs [default: NAME.etcd]"),
+    flag(IDENTITY, "record-dir", "DIR", "", "Directory on a disk that remembers the cluster if --data-dir is lost"),
     flag(IDENTITY, "initial-cluster-state", "new|existing", "new", "existing: never begin an empty cluster"),
     flag(
         IDENTITY,

@@ -65,6 +65,8 @@ const ENTRY_OVERHEAD_BYTES: u64 = 64 << 10;
 pub struct Config {
     pub name: String,
     pub data_dir: PathBuf,
+    /// Where a second copy of the record is kept, because a reboot empties a data directory on tmpfs.
+    pub record_dir: Option<PathBuf>,
     /// The store is on a disk that other programs use too, as a member's is. There is no flag for it.
     pub shares_disk: bool,
     pub source: Source,
@@ -353,6 +355,7 @@ fn build(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> Result
         extensive_metrics: g.get("metrics", extensive).unwrap_or(false),
         name,
         data_dir,
+        record_dir: g.text("record-dir").filter(|dir| !dir.is_empty()).map(PathBuf::from),
         shares_disk: false,
         source,
         listen_client,
