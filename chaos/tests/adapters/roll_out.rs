@@ -109,6 +109,7 @@ impl Machine {
         }
         // The list of baselines names the canary too, as when an operator uses one list on all machines.
         command.args(["--canary", &urls[0], "--baseline", &urls.join(","), "--for", "9s"]);
+        command.args(["--client", &self.deployment[0].client_url()]);
         command.args(["--ready-within", &ready_within.to_string()]);
         if self.kind != Canary::AdapterPod {
             command.args(["--unit", "canary"]);

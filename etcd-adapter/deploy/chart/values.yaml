@@ -116,6 +116,8 @@ rollOut:
   # too little data, and fails. Afterwards remove RELEASE-canary-REVISION with `etcdctl member remove`, because the
   # feature level does not rise while a member is down.
   compareFor: ""
+  # The comparison writes a key below /etcd-adapter/canary/. With Auth, name a Secret whose key `user` is NAME:PASSWORD.
+  loginSecret: ""
 
 # Only pods of the release reach the nodes and the adapters' peer ports.
 networkPolicy:

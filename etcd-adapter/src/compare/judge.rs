@@ -6,7 +6,7 @@
 
 use std::fmt;
 
-use super::sample::Sample;
+use super::sample::{Calls, Sample};
 
 /// The number of windows in a comparison. A window is the time between two rounds.
 pub const WINDOWS: usize = 30;
@@ -16,6 +16,10 @@ const WORSE_WINDOWS: usize = 27;
 const FACTOR: f64 = 1.25;
 /// The canary is worse if it alone fails in this many windows. Fewer may be an election or a lost packet.
 const FAILED_WINDOWS: usize = 3;
+/// The canary fails in a window if its share of successful reads or writes is this much below the usual one.
+const SHARE_MARGIN: f64 = 0.05;
+/// The fewest unsuccessful calls with which a share counts, because single calls fail for reasons of their own.
+const UNSUCCESSFUL_MIN: f64 = 5.0;
 /// The fewest commands or syncs with which a window counts, because an idle cluster tests nothing.
 const LOAD_MIN: f64 = 5.0;
 /// Seconds by which the start time of one process may vary, because the kernel's boot time is rounded to a second.
@@ -83,8 +87,9 @@ impl Round {
     }
 }
 
-/// Returns the verdict, and a line about each measure. Further rounds never undo [`Verdict::Worse`].
-pub fn judge(rounds: &[Round]) -> (Verdict, Vec<String>) {
+/// Returns the verdict, and a line about each measure. Further rounds never undo [`Verdict::Worse`]. `old` is the
+/// canary before its upgrade, if that is known.
+pub fn judge(rounds: &[Round], old: Option<Sample>) -> (Verdict, Vec<String>) {
     let windows: Vec<_> = rounds.windows(2).filter_map(|pair| window(&rounds[0], &pair[0], &pair[1])).collect();
     let is_node = rounds.iter().filter_map(|round| round.canary).any(|canary| canary.is_node);
     let (mut table, mut highest) = (Vec::new(), (0, ""));
@@ -98,17 +103,17 @@ pub fn judge(rounds: &[Round]) -> (Verdict, Vec<String>) {
         highest = highest.max((high, name));
     }
     let ((high, name), missing) = (highest, WINDOWS.saturating_sub(windows.len()));
-    let verdict = if let Some(why) = fault(rounds) {
+    let verdict = if let Some(why) = fault(rounds, old) {
         Verdict::Worse(why)
     } else if high >= WORSE_WINDOWS {
         Verdict::Worse(format!("{name} was too high in {high} windows"))
     } else if missing > WINDOWS / 2 || high + missing >= WORSE_WINDOWS {
         // The second case: the missing windows could have made the canary worse.
         Verdict::TooLittleData(format!(
-            "{missing} of {WINDOWS} windows had too few writes, or no ready pair to compare"
+            "{missing} of {WINDOWS} windows had too few writes, a failed request, or no ready pair to compare"
         ))
-    } else if rounds.last().and_then(|round| round.canary?.probe).is_none() {
-        Verdict::TooLittleData("the canary was not ready at the end".to_owned())
+    } else if rounds.last().and_then(|round| round.canary.filter(|it| !it.refuses)?.probe).is_none() {
+        Verdict::TooLittleData("the canary was not ready at the end, or failed a request".to_owned())
     } else {
         Verdict::Pass
     };
@@ -121,30 +126,44 @@ fn window(first: &Round, before: &Round, after: &Round) -> Option<([f64; 4], [f6
     let lag = |position: f64| if rate > 0.0 { (after.furthest() - position) / rate } else { 0.0 };
     let baselines = before.baselines_until(after).into_iter().filter_map(|(from, to)| measures(from, to, lag));
     let worst = baselines.reduce(|a, b| std::array::from_fn(|i| a[i].max(b[i])))?;
-    Some((measures(before.canary?, after.canary?, lag)?, worst))
+    Some((measures(before.canary?, after.canary.filter(|it| !it.refuses)?, lag)?, worst))
 }
 
 /// An event that makes the canary worse whatever its measures are.
-fn fault(rounds: &[Round]) -> Option<String> {
+fn fault(rounds: &[Round], old: Option<Sample>) -> Option<String> {
     let canary: Vec<_> = rounds.iter().filter_map(|round| round.canary).collect();
     let is_restart = |it: &[Sample]| (it[1].started - it[0].started).abs() > START_JITTER || it[1].cpu < it[0].cpu;
     if canary.windows(2).any(is_restart) {
         return Some("the canary restarted".to_owned());
     }
     let (mut disagrees, mut failed) = (canary.iter().any(|sample| sample.disagrees), 0);
-    let has_failed = |(from, to): &(Sample, Sample)| to.probe.is_none() || to.failed_calls > from.failed_calls;
+    let has_failed =
+        |(from, to): &(Sample, Sample)| to.probe.is_none() || to.refuses || to.failed_calls > from.failed_calls;
     for pair in rounds.windows(2) {
         let (baselines, own) = (pair[0].baselines_until(&pair[1]), pair[0].canary.zip(pair[1].canary));
         // The baselines count too, because a canary that rebuilds its store forgets its disagreements.
         disagrees |= baselines.iter().chain(&own).any(|(from, to)| to.disagreements > from.disagreements);
         // If all baselines fail as well, the cause is not the canary.
         let own_failed = own.as_ref().map_or(pair[1].canary.is_none_or(|to| to.probe.is_none()), has_failed);
-        failed += usize::from(own_failed && !baselines.iter().all(has_failed));
+        let is_worse = own.is_some_and(|own| has_low_share(own, &baselines, old));
+        failed += usize::from(is_worse || (own_failed && !baselines.iter().all(has_failed)));
     }
     if disagrees {
         return Some("adapters disagreed about the state".to_owned());
     }
     (failed >= FAILED_WINDOWS).then(|| format!("the canary was not ready, or failed calls, in {failed} windows"))
+}
+
+/// Whether too few of the canary's reads or writes succeeded in a window. The usual share is the lowest among the
+/// baselines in this window and the canary before its upgrade, because the cause of a low share may also be the whole
+/// cluster, or a client that only the canary has.
+fn has_low_share((from, to): (Sample, Sample), baselines: &[(Sample, Sample)], old: Option<Sample>) -> bool {
+    (0..to.calls.len()).any(|kind| {
+        let others = baselines.iter().map(|(from, to)| to.calls[kind].since(from.calls[kind]));
+        let usual = others.chain(old.map(|old| old.calls[kind])).map(Calls::share).fold(1.0, f64::min);
+        let own = to.calls[kind].since(from.calls[kind]);
+        own.all - own.successful >= UNSUCCESSFUL_MIN && own.share() < usual - SHARE_MARGIN
+    })
 }
 
 fn median(values: impl Iterator<Item = f64>) -> f64 {
@@ -160,6 +179,10 @@ mod tests {
     /// The verdict on a canary and two baselines that apply 100 entries a second, each in 1 ms. `change` gets the
     /// number of each round, and alters the round.
     fn verdict(change: impl Fn(f64, &mut Round)) -> String {
+        verdict_after(None, change)
+    }
+
+    fn verdict_after(old: Option<Sample>, change: impl Fn(f64, &mut Round)) -> String {
         let round = |number: usize| {
             let at = number as f64;
             let sample = |started| {
@@ -171,7 +194,7 @@ mod tests {
             change(at, &mut round);
             round
         };
-        judge(&(0..=WINDOWS).map(round).collect::<Vec<_>>()).0.to_string()
+        judge(&(0..=WINDOWS).map(round).collect::<Vec<_>>(), old).0.to_string()
     }
 
     fn with_canary(change: impl Fn(f64, &mut Sample)) -> String {
@@ -245,6 +268,33 @@ mod tests {
             all.filter(|_| at < 5.0).for_each(|sample| sample.probe = None);
         };
         assert_eq!(verdict(all_unready), "pass");
+    }
+
+    #[test]
+    fn a_canary_that_fails_real_requests_never_passes() {
+        assert_eq!(with_canary(|at, canary| canary.refuses = at == 5.0), "pass");
+        assert!(with_canary(|_, canary| canary.refuses = true).starts_with("worse"));
+        let baselines_fail_too = |at: f64, round: &mut Round| {
+            round.canary.as_mut().unwrap().refuses = at < 30.0;
+            round.baselines.iter_mut().flatten().for_each(|baseline| baseline.failed_calls = at);
+        };
+        assert!(verdict(baselines_fail_too).starts_with("too little data"));
+    }
+
+    #[test]
+    fn the_share_of_successful_writes_must_not_fall() {
+        let calls = |at: f64, share: f64| {
+            [Calls { all: 1e4 * at, successful: 1e4 * at }, Calls { all: 200.0 * at, successful: 200.0 * at * share }]
+        };
+        let is_worse = |own: f64, baseline: f64, old: f64| {
+            let verdict = verdict_after(Some(Sample { calls: calls(9.0, old), ..Sample::default() }), |at, round| {
+                round.canary.as_mut().unwrap().calls = calls(at, own);
+                round.baselines[0].as_mut().unwrap().calls = calls(at, baseline);
+            });
+            verdict != "pass"
+        };
+        assert!(is_worse(0.9, 1.0, 1.0) && !is_worse(0.97, 1.0, 1.0));
+        assert!(!is_worse(0.5, 0.5, 1.0) && !is_worse(0.5, 1.0, 0.5));
     }
 
     #[test]

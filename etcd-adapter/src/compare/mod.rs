@@ -1,32 +1,40 @@
 //! `etcd-adapter compare`: canary analysis. Judges one upgraded adapter or node against the others.
 //!
-//! This file fetches the pages, `sample` reads them, and `judge` decides. The command only reads, and needs no login.
+//! This file fetches the pages, `sample` reads them, `requests` tries an adapter's client port, and `judge` decides.
 
 mod judge;
+mod requests;
 mod sample;
 
+use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use etcd_replica::config::LoadError;
 use futures::future::join_all;
 use journal_service::values::duration;
 use tokio::time::{Instant, sleep};
 
 use self::judge::{Round, Verdict, WINDOWS, judge};
+use self::requests::Requests;
 use self::sample::Sample;
 use crate::ask::Certificates;
+use crate::rescue::Access;
 
 #[derive(clap::Args)]
 #[command(after_help = "\
 The canary is worse if it restarts, disagrees about the state, or fails in 3 of 30 windows while a baseline does not. \
 It is also worse if, in 27 windows, one measure is 25 % above that of the worst baseline.
 
+In each window, the command writes, reads, watches and deletes a key below /etcd-adapter/canary/ through the client \
+port of an adapter. The adapter fails in that window if a request fails, or if its share of successful reads or writes \
+falls by over 5 points.
+
 Exit codes: 0 pass, 1 worse, 2 bad command line, 3 too little data.
 
 Examples:
   etcd-adapter compare --canary http://10.0.0.11:2381 --baseline http://10.0.0.12:2381,http://10.0.0.13:2381
-  etcd-adapter compare --canary 10.0.0.1:7401 --baseline 10.0.0.2:7401,10.0.0.3:7401 --for 1h")]
+  etcd-adapter compare --canary http://10.0.0.1:7401 --baseline http://10.0.0.2:7401,http://10.0.0.3:7401 --for 1h")]
 pub struct Args {
     /// The metrics address of the upgraded adapter or node
     #[arg(long, value_name = "URL")]
@@ -37,8 +45,17 @@ pub struct Args {
     /// How long to watch
     #[arg(long = "for", value_name = "TIME", default_value = "10m", value_parser = duration)]
     length: Duration,
+    /// The client address of the upgraded adapter [default: port 2379 at the host of --canary]
+    #[arg(long, value_name = "URL")]
+    client: Option<String>,
+    /// The canary's page /metrics from before the upgrade, which has its usual share of successful calls
+    #[arg(long, value_name = "FILE")]
+    before: Option<PathBuf>,
+    /// Only try the client port once, to check the address and the login before an upgrade
+    #[arg(long)]
+    check: bool,
     #[command(flatten)]
-    certificates: Certificates,
+    access: Access,
 }
 
 /// The error for the verdict "too little data", which has an exit code of its own.
@@ -53,18 +70,38 @@ impl std::fmt::Display for Undecided {
 
 impl std::error::Error for Undecided {}
 
-pub async fn run(Args { canary, baseline, length, certificates }: Args) -> anyhow::Result<()> {
-    let addresses: Vec<_> = [&canary].into_iter().chain(&baseline).map(|url| url.trim_end_matches('/')).collect();
-    for address in &addresses {
-        certificates.address(address).map_err(|error| LoadError::Invalid(vec![error.to_string()]))?;
+pub async fn run(Args { canary, baseline, length, client, before, check, access }: Args) -> anyhow::Result<()> {
+    // An address without a scheme means plain HTTP, because the certificates are usually meant for the client port.
+    let url =
+        |url: &String| if url.contains("://") { url.trim_end_matches('/').into() } else { format!("http://{url}") };
+    let (certificates, addresses) = (&access.certificates, [&canary].into_iter().chain(&baseline).map(url));
+    let addresses: Vec<String> = addresses.collect();
+    let invalid = |error: anyhow::Error| LoadError::Invalid(vec![format!("{error:#}")]);
+    for address in addresses.iter().chain(&client) {
+        certificates.address(address).map_err(invalid)?;
     }
+    let host = addresses[0].parse::<http::Uri>().ok().and_then(|url| Some(url.host()?.to_owned()));
+    let client = client.or(host.map(|host| format!("{host}:2379"))).context("--canary is no URL").map_err(invalid)?;
+    let requests = Requests::new(&access, client);
+    if check {
+        return requests.send().await;
+    }
+    let read =
+        |file: PathBuf| std::fs::read_to_string(&file).with_context(|| format!("cannot read {}", file.display()));
+    let old = before.map(read).transpose().map_err(invalid)?.and_then(|page| Sample::read(&page));
     let (began, mut rounds, mut problems) = (Instant::now(), Vec::new(), vec![None; addresses.len()]);
     let (verdict, table) = loop {
         let at = began.elapsed().as_secs_f64();
         // Finish all probes first, because writing and reading the metrics would add to their times.
-        let probes = join_all(addresses.iter().map(|address| probe(&certificates, address))).await;
-        let fetching = addresses.iter().zip(probes).map(|(address, probe)| fetch(&certificates, address, probe));
-        let fetched = join_all(fetching).await;
+        let probes = join_all(addresses.iter().map(|address| probe(certificates, address))).await;
+        let fetching = addresses.iter().zip(probes).map(|(address, probe)| fetch(certificates, address, probe));
+        let mut fetched = join_all(fetching).await;
+        if let (Some(sample @ Sample { is_node: false, .. }), problem) = &mut fetched[0]
+            && let Err(error) = requests.send().await
+        {
+            sample.refuses = true;
+            problem.get_or_insert(format!("{error:#}"));
+        }
         for ((address, (_, problem)), last) in addresses.iter().zip(&fetched).zip(&mut problems) {
             if let Some(new) = problem.as_ref().filter(|_| *problem != *last) {
                 println!("After {at:.0} s, {address}: {new}");
@@ -74,7 +111,7 @@ pub async fn run(Args { canary, baseline, length, certificates }: Args) -> anyho
         let mut samples = fetched.into_iter().map(|(sample, _)| sample);
         rounds.push(Round { at, canary: samples.next().flatten(), baselines: samples.collect() });
         // Stop early, because later windows cannot undo "worse", and clients depend on the canary meanwhile.
-        let judged = judge(&rounds);
+        let judged = judge(&rounds, old);
         if rounds.len() > WINDOWS || matches!(judged.0, Verdict::Worse(_)) {
             break judged;
         }

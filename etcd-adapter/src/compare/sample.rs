@@ -19,11 +19,44 @@ pub struct Sample {
     pub load: f64,
     /// Calls that failed on the server's side.
     pub failed_calls: f64,
+    /// The reads and the writes of clients, with any code. They are kept apart, because reads may be far more frequent.
+    pub calls: [Calls; 2],
     /// Comparisons in which states differed, and stores that were rebuilt for that reason.
     pub disagreements: f64,
     pub disagrees: bool,
     /// How long the probe took. `None` if the process is not ready.
     pub probe: Option<f64>,
+    /// A request of this command to the client port has failed. Only the canary gets such requests.
+    pub refuses: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct Calls {
+    pub all: f64,
+    pub successful: f64,
+}
+
+impl Calls {
+    fn read(page: &str, methods: &[&str]) -> Calls {
+        let mut calls = Calls::default();
+        let is_counted = |labels: &str| methods.iter().any(|method| labels.contains(&format!("method=\"{method}\"")));
+        let series = page.lines().filter_map(|line| line.strip_prefix("grpc_server_handled_total{")?.rsplit_once(' '));
+        for (labels, count) in series.filter(|(labels, _)| is_counted(labels)) {
+            let count = count.parse::<u64>().unwrap_or(0) as f64;
+            calls.all += count;
+            calls.successful += if labels.contains("grpc_code=\"OK\"") { count } else { 0.0 };
+        }
+        calls
+    }
+
+    pub fn since(self, earlier: Calls) -> Calls {
+        Calls { all: self.all - earlier.all, successful: self.successful - earlier.successful }
+    }
+
+    /// The share of successful calls, which is 1 if there were no calls.
+    pub fn share(self) -> f64 {
+        if self.all > 0.0 { self.successful / self.all } else { 1.0 }
+    }
 }
 
 impl Sample {
@@ -57,6 +90,7 @@ impl Sample {
             work_count: sum("adapter_entries_applied_total"),
             load: sum("adapter_commands_applied_total"),
             failed_calls: sum("adapter_kv_calls_failed_total"),
+            calls: [Calls::read(page, &["Range"]), Calls::read(page, &["Put", "Txn", "DeleteRange"])],
             disagreements: sum("adapter_hash_disagreements_total") + sum("adapter_replays_total"),
             disagrees: sum("adapter_disagrees") > 0.0,
             ..process
@@ -78,8 +112,12 @@ mod tests {
             "adapter_memory_bytes{part=\"c\"} 20",
             "adapter_memory_bytes_max{part=\"c\"} 1000",
             "adapter_applied_position NaN",
+            r#"grpc_server_handled_total{grpc_code="OK",grpc_method="Put",grpc_type="unary"} 3"#,
+            r#"grpc_server_handled_total{grpc_code="InvalidArgument",grpc_method="Txn",grpc_type="unary"} 4"#,
+            r#"grpc_server_handled_total{grpc_code="Canceled",grpc_method="Watch",grpc_type="bidi_stream"} 5"#,
         ];
-        assert_eq!(Sample::read(&lines.join("\n")), Some(Sample { memory: 70.0, ..Sample::default() }));
+        let calls = [Calls::default(), Calls { all: 7.0, successful: 3.0 }];
+        assert_eq!(Sample::read(&lines.join("\n")), Some(Sample { memory: 70.0, calls, ..Sample::default() }));
         assert_eq!(Sample::read(&lines[2..].join("\n")), None);
     }
 

@@ -35,16 +35,31 @@ impl Journey {
     }
 
     pub async fn try_a_canary(&self) {
-        let shell = self.operator_on(0).replacing(" -- --from", " --for 3s -- --from");
-        // The script refuses the installed program, so the new one gets one more byte.
+        let shell = self.operator_on(0).replacing(" -- --from", " --for 15s -- --from");
+        let roll_out = self.upgrade.block("With a canary", "roll-out");
         let new = format!("{}/bin/etcd-adapter", RELEASE.trim_start_matches("/opt/"));
+
+        let refuses_writes = format!(r#"ETCD_MAX_REQUEST_BYTES=1 exec {RELEASE}/bin/etcd-adapter "$@""#);
+        shell
+            .run(&format!("printf '#!/bin/sh\\n%s\\n' '{refuses_writes}' | install -D /dev/stdin {new}"))
+            .await
+            .unwrap();
+        let printed = shell.run(&roll_out).await.unwrap_err().to_string();
+        for text in ["failed: write: etcdserver: request is too large", "worse: ", "rolled back: the old release runs"]
+        {
+            assert_has(&printed, text);
+        }
+
+        // The script refuses the installed program, so the new one gets one more byte.
         shell.run(&format!("install -D /usr/bin/etcd-adapter {new}; echo >>{new}")).await.unwrap();
-        let printed = shell.run(&self.upgrade.block("With a canary", "roll-out")).await;
-        // The verdict depends on the load of this host, so only `adapters/roll_out.rs`, which runs alone, tests it.
-        let printed = printed.unwrap_or_else(|error| error.to_string());
-        assert_has(&printed, "comparing for");
-        assert!(printed.contains("passed: go on") || printed.contains("rolled back: the old release runs"));
-        assert!(!printed.contains("Connection refused"));
+        // A busy host can spoil a short comparison, and the operator then runs the script again.
+        let mut printed = shell.run(&roll_out).await;
+        for _ in 0..2 {
+            let Err(error) = &printed else { break };
+            assert_has(&error.to_string(), "rolled back: the old release runs");
+            printed = shell.run(&roll_out).await;
+        }
+        assert_has(&printed.unwrap(), "passed: go on");
         self.nothing_is_lost("a").await;
     }
 }

@@ -58,6 +58,9 @@ spec:
       containers:
         - name: compare
           {{- include "journal.container" $ | nindent 10 }}
+            {{- with $.Values.rollOut.loginSecret }}
+            - {name: ETCDCTL_USER, valueFrom: {secretKeyRef: {name: {{ quote . }}, key: user}}}
+            {{- end }}
           command:
             - etcd-adapter
             - compare
