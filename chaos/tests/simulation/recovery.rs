@@ -29,7 +29,11 @@ fn worlds_with_an_operator() -> u64 {
 
 #[test]
 fn no_recovery_loses_a_write_without_saying_so() {
-    run("disasters", worlds_with_an_operator() - worlds_with_an_operator() / 4);
+    let count = worlds_with_an_operator() - worlds_with_an_operator() / 4;
+    let output_text = run("disasters", count);
+    if count >= 50 {
+        assert_happened(&output_text, &["rolled", "mistyped-address"]);
+    }
 }
 
 #[test]

@@ -25,6 +25,10 @@ impl Recovery {
             eventually("the journal is trimmed", || self.has_trimmed()).await?;
             self.log("sees that the journal is trimmed");
         }
+        // This takes half a minute, and needs a healthy cluster.
+        if self.rng.random_bool(0.2) {
+            self.roll_by_readiness().await?;
+        }
         for _ in 0..self.rng.random_range(1..3) {
             self.round().await?;
         }

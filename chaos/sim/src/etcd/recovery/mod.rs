@@ -22,6 +22,7 @@ mod members;
 mod mistakes;
 mod procedure;
 mod race;
+mod rolling;
 mod site;
 mod sources;
 mod states;
