@@ -15,8 +15,10 @@ use super::{Comparison, Figure, Plan, Table, print_step, restart};
 const CLIENTS: usize = 8;
 /// Pause between two puts of one client.
 const PAUSE: Duration = Duration::from_millis(20);
-/// How long the load runs before the fault. A member is fit only after 55 s.
+/// How long the load runs before a voter is killed. A spare is fit only after 55 s.
 const WARM_UP: Duration = Duration::from_secs(60);
+/// The same before a voter is wiped. Its successor needs no member to be fit.
+const WARM_UP_WIPED: Duration = Duration::from_secs(10);
 const TIMEOUT: Duration = Duration::from_secs(600);
 
 struct Case {
@@ -24,12 +26,15 @@ struct Case {
     what: &'static str,
     /// Whether the node returns empty. Otherwise it stays down, and the cluster has a spare.
     wiped: bool,
+    /// Whether the nodes hold a large journal besides that of the adapter.
+    filled: bool,
     target_s: f64,
 }
 
-const CASES: [Case; 2] = [
-    Case { name: "replace_killed", what: "voter killed", wiped: false, target_s: 40.0 },
-    Case { name: "replace_wiped", what: "voter with 1 GB wiped", wiped: true, target_s: 150.0 },
+const CASES: [Case; 3] = [
+    Case { name: "replace_killed", what: "voter killed", wiped: false, filled: false, target_s: 40.0 },
+    Case { name: "replace_small", what: "voter with little data wiped", wiped: true, filled: false, target_s: 20.0 },
+    Case { name: "replace_wiped", what: "voter with 1 GB wiped", wiped: true, filled: true, target_s: 150.0 },
 ];
 
 pub async fn measure(plan: &Plan, table: &mut Table) {
@@ -44,9 +49,10 @@ async fn measure_case(plan: &Plan, case: &Case, table: &mut Table) -> anyhow::Re
     let nodes = Options { extra_nodes: 1, ..Options::default() };
     let deployment = Deployment::separate(1).below(&plan.dir).nodes(nodes).start().await?;
     let (cluster, adapter) = (deployment.cluster(), &deployment[0]);
-    if case.wiped {
+    if case.filled {
         restart::fill(&cluster.journal("figures").await?, plan.restart_bytes).await?;
-    } else {
+    }
+    if !case.wiped {
         start(cluster, 3).await?;
         let address = cluster.node(3).endpoint().to_string();
         cluster.client()?.admin().change_members(Change::AddLearner { address }).await?;
@@ -54,7 +60,7 @@ async fn measure_case(plan: &Plan, case: &Case, table: &mut Table) -> anyhow::Re
     let workload =
         Workload { clients: CLIENTS, pause: PAUSE, timeout: TIMEOUT, value_bytes: 256, ..Workload::default() };
     let recorder = Recorder::start(&deployment, workload);
-    sleep(WARM_UP).await;
+    sleep(if case.wiped { WARM_UP_WIPED } else { WARM_UP }).await;
 
     let leader = cluster.leader_of(cluster.journal("kubernetes").await?.id()).await?;
     let failed = Instant::now();

@@ -8,6 +8,7 @@
 mod backup;
 mod install;
 mod lost_majority;
+mod replace;
 mod upgrade;
 
 use local_cluster::installed::{DocPage, Machine, Shell, Site};
@@ -36,6 +37,7 @@ async fn the_separate_shape_works_as_its_pages_say() {
     tokio::join!(journey.a_restore_without_nodes_says_what_to_do(), routine);
     journey.reload_an_adapter().await;
     journey.try_a_canary().await;
+    journey.replace_the_machines().await;
     journey.renew_the_certificates().await;
     journey.restore_a_moment().await;
     journey.restore_the_snapshot_and_undo_that().await;
