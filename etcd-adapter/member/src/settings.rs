@@ -244,7 +244,7 @@ impl Settings {
         if journal_endpoints.iter().any(|address| check_address(address).is_err()) {
             return Err(invalid("journal-endpoints", "write host:port,...".into()));
         }
-        // The node's directory names the cluster (`own_cluster`). A member with separate nodes needs the record for that.
+        // The node's directory names the cluster (`own_cluster`). With separate nodes, only the record does.
         let is_record_volatile = !config.shares_disk && !journal_endpoints.is_empty();
         config.record_dir = is_record_volatile.then(|| data_dir.join("member/adapter"));
         Ok(Settings {
