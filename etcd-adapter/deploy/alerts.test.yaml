@@ -264,6 +264,28 @@ tests:
           {exp_labels: {job: etcd-archive, instance: "backup:2384", severity: warning},
            exp_annotations: {summary: "archiver backup:2384 does not answer: nothing is archived"}}]}
 
+  - name: an adapter meets a fork at 5m, which ends at 10m
+    interval: 1m
+    input_series:
+      - {series: 'adapter_trouble{job="etcd-adapter",instance="a1:2381",trouble="forked"}', values: 0x4 1x4 0x5}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: EtcdAdapterForked, exp_alerts: []}
+      - {eval_time: 5m, alertname: EtcdAdapterForked, exp_alerts: [
+          {exp_labels: {job: etcd-adapter, instance: "a1:2381", trouble: forked, severity: critical},
+           exp_annotations: {summary: "a1:2381: a fork: wipe nothing, and see lost-majority.md"}}]}
+      - {eval_time: 11m, alertname: EtcdAdapterForked, exp_alerts: []}
+
+  - name: the archiver meets a fork at 5m, which ends at 10m
+    interval: 1m
+    input_series:
+      - {series: 'archive_forked{job="etcd-archive",instance="backup:2384"}', values: 0x4 1x4 0x5}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: ArchiveForked, exp_alerts: []}
+      - {eval_time: 5m, alertname: ArchiveForked, exp_alerts: [
+          {exp_labels: {job: etcd-archive, instance: "backup:2384", severity: critical},
+           exp_annotations: {summary: "backup:2384: a fork: wipe nothing, and see lost-majority.md"}}]}
+      - {eval_time: 11m, alertname: ArchiveForked, exp_alerts: []}
+
   - name: the journal is created anew at 5m, and replaced by a restore at 10m
     interval: 1m
     input_series:

@@ -50,6 +50,10 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }}: the journal does not answer"}
+      - alert: EtcdAdapterForked
+        expr: adapter_trouble{trouble="forked"} > 0
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }}: a fork: wipe nothing, and see lost-majority.md"}
       - alert: EtcdAdapterCannotContinue
         expr: adapter_trouble{trouble="cannot-continue"} > 0
         for: 1m
@@ -154,6 +158,10 @@ groups:
         expr: increase(archive_failures_total[1h]) > 3
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }}: archiving fails again and again"}
+      - alert: ArchiveForked
+        expr: archive_forked > 0
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }}: a fork: wipe nothing, and see lost-majority.md"}
       - alert: ArchiveRefusesJournal
         expr: archive_refuses_journal > 0
         for: 1m

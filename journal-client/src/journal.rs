@@ -71,8 +71,8 @@ pub trait ReadJournal: Send + Sync + 'static {
 
     /// Declares that the caller has read the journal up to `mark`, for example in an earlier process. The marks of the
     /// runs that this value delivers are remembered without this call. From then on, appends, tail checks and tail
-    /// streams are refused with [`Reason::Forked`](crate::Reason::Forked) if the journal does not hold that history. The
-    /// default does nothing, which suits a journal that cannot lose entries.
+    /// streams are refused with [`Reason::Forked`](crate::Reason::Forked) if the journal does not hold that history.
+    /// The default does nothing, which suits a journal that cannot lose entries.
     fn remember(&self, _mark: Mark) {}
 }
 

@@ -221,6 +221,17 @@ tests:
            exp_annotations: {summary: "a journal node is replaced automatically: see journal status"}}]}
       - {eval_time: 71m, alertname: JournalNodeReplaced, exp_alerts: []}
 
+  - name: a node meets a fork at 5m, which ends at 10m
+    interval: 1m
+    input_series:
+      - {series: 'journal_trouble{job="journal",instance="n1:7401",trouble="forked"}', values: 0x4 1x4 0x5}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: JournalForked, exp_alerts: []}
+      - {eval_time: 5m, alertname: JournalForked, exp_alerts: [
+          {exp_labels: {job: journal, instance: "n1:7401", trouble: forked, severity: critical},
+           exp_annotations: {summary: "n1:7401: a fork: wipe nothing, and see lost-majority.md"}}]}
+      - {eval_time: 11m, alertname: JournalForked, exp_alerts: []}
+
   - name: a node lost acknowledged entries, and another one needs a newer release
     interval: 30s
     input_series:
@@ -230,7 +241,7 @@ tests:
       - {eval_time: 4m, alertname: JournalNodeQuarantined, exp_alerts: []}
       - {eval_time: 5m, alertname: JournalNodeQuarantined, exp_alerts: [
           {exp_labels: {job: journal, instance: "n2:7401", trouble: node-quarantined, severity: warning},
-           exp_annotations: {summary: "n2:7401: the node lost acknowledged entries, and must be replaced"}}]}
+           exp_annotations: {summary: "n2:7401: the node lost acknowledged entries, and has no vote"}}]}
       - {eval_time: 6m, alertname: JournalUpgradeNeeded, exp_alerts: [
           {exp_labels: {job: journal, instance: "n3:7401", trouble: upgrade-needed, severity: warning},
            exp_annotations: {summary: "n3:7401: an entry needs a newer release"}}]}

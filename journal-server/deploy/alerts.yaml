@@ -54,10 +54,14 @@ groups:
           or (journal_segment_damaged_frames_found_total > 0 unless journal_segment_damaged_frames_found_total offset 1d)
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }}: the disk lost synced data"}
+      - alert: JournalForked
+        expr: journal_trouble{trouble="forked"} > 0
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }}: a fork: wipe nothing, and see lost-majority.md"}
       - alert: JournalNodeQuarantined
         expr: journal_trouble{trouble="node-quarantined"} > 0
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.instance }}: the node lost acknowledged entries, and must be replaced"}
+        annotations: {summary: "{{ $labels.instance }}: the node lost acknowledged entries, and has no vote"}
       - alert: JournalNodeReplaced
         expr: time() - max(journal_exchange_step_seconds > 0) < 3600
         labels: {severity: warning}

@@ -471,7 +471,7 @@ fn problems(view: &View, statuses: &[&NodeStatus]) -> Vec<String> {
     let peers = view.journals.iter().flat_map(|journal| journal.peers.iter().map(move |peer| (&journal.name, peer)));
     let quarantined = peers.filter(|(_, peer)| peer.quarantined);
     problems.extend(quarantined.map(|(journal, peer)| {
-        format!("{}: {} must be replaced: {journal} lost entries there", Trouble::NODE_QUARANTINED, peer.name)
+        format!("{}: {} needs a new id: {journal} lost entries there", Trouble::NODE_QUARANTINED, peer.name)
     }));
     let clusters: BTreeSet<_> = statuses.iter().map(|status| &status.cluster_id).filter(|id| !id.is_empty()).collect();
     if clusters.len() > 1 {

@@ -28,6 +28,7 @@
     - adapter_trouble
     - adapter_view_age_seconds
     - archive_failures_total
+    - archive_forked
     - archive_gaps_total
     - archive_last_entry_timestamp_seconds
     - archive_recovery_blocked

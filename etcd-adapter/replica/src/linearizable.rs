@@ -288,7 +288,8 @@ impl ReadConfirmation {
 /// The journal's tail is lower than a position that this adapter has already seen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the journal ends at {tail}, and this adapter has seen it reach {seen}: it is not the same journal, or it lost entries"
+    "the journal ends at {tail}, and this adapter has seen it reach {seen}: it is not the same journal, or it lost \
+     entries"
 )]
 pub struct Shorter {
     pub tail: Position,

@@ -36,8 +36,8 @@ impl Forked {
     /// The text of the trouble.
     pub fn advice(&self) -> String {
         format!(
-            "{self}, and this adapter may hold the only copy of acknowledged writes: do not wipe it, and do not restart \
-             its machine. Run `etcd-adapter recover` (lost-majority.md)"
+            "{self}, and this adapter may hold the only copy of acknowledged writes: do not wipe it, and do not \
+             restart its machine. Run `etcd-adapter recover` (lost-majority.md)"
         )
     }
 }

@@ -356,7 +356,8 @@ pub fn is_for_good(error: &anyhow::Error) -> bool {
         || error.is::<name::InUse>()
 }
 
-fn fork_of(error: &anyhow::Error) -> Option<&Forked> {
+/// The fork that has caused this error, if any.
+pub fn fork_of(error: &anyhow::Error) -> Option<&Forked> {
     match error.downcast_ref() {
         Some(Fatal::Forked(fork)) => Some(fork),
         _ => error.downcast_ref(),

@@ -37,7 +37,8 @@ pub(crate) struct Leader {
     searching: tokio::sync::Mutex<()>,
     newest_term: watch::Sender<u64>,
     highest_tail: AtomicU64,
-    /// The highest tail in a description. It proves nothing, because the node may hold another history than the majority.
+    /// The highest tail in a description. It proves nothing, because the node may hold another history than the
+    /// majority.
     described_tail: AtomicU64,
 }
 
@@ -117,8 +118,8 @@ impl Leader {
         state.unready = None;
     }
 
-    /// Records that a majority has confirmed the leader of `term`, after this client had seen `seen_before`. If that term
-    /// is higher, it came from a node with another history, and must not keep this client from the working leader.
+    /// Records that a majority has confirmed the leader of `term`, after this client had seen `seen_before`. If that
+    /// term is higher, it came from a node with another history, and must not keep this client from the working leader.
     pub fn confirmed(&self, term: u64, seen_before: u64) {
         if term < seen_before {
             self.newest_term.send_if_modified(|newest| {

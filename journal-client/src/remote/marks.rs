@@ -1,5 +1,5 @@
-//! The history that a client has read (ADR 40). The client sends its last mark with every tail stream, append stream and
-//! tail check, and the nodes decide whether the journal has forked.
+//! The history that a client has read (ADR 40). The client sends its last mark with every tail stream, append stream
+//! and tail check, and the nodes decide whether the journal has forked.
 //!
 //! A node compares only when a call begins. So a stream that is open already may deliver another history than a second
 //! stream does, or than the one whose tail the leader has confirmed. This module catches these cases. It gives no

@@ -16,8 +16,8 @@ use crate::refusal::{self, Reason, Refusal};
 const RECHECK: Duration = Duration::from_millis(200);
 
 impl Group {
-    /// Returns once the committed entries of this node are known to include the history of `mark`. A node that is behind
-    /// the mark and does not lead waits until it has caught up, or refuses unless `may_wait` is set.
+    /// Returns once the committed entries of this node are known to include the history of `mark`. A node that is
+    /// behind the mark and does not lead waits until it has caught up, or refuses unless `may_wait` is set.
     pub async fn find_mark(&self, mark: Mark, may_wait: bool) -> Result<(), Refusal> {
         let mut changes = self.progress.watch();
         loop {

@@ -1,12 +1,12 @@
 //! What a node does after its disk has gone back in time (ADR 40). `raft/forks.rs` already keeps contradicting
-//! histories apart. While a node has met such a history, or is quarantined, it compares all its histories with its peers,
-//! and comes to one of two decisions:
+//! histories apart. While a node has met such a history, or is quarantined, it compares all its histories with its
+//! peers, and comes to one of two decisions:
 //!
-//! - **It is forked** if a leader with a majority contradicts it. It records that, restarts, and opens no log again. Its
-//!   data may be the only copy of acknowledged entries, so it retires only once an operator has published the next
+//! - **It is forked** if a leader with a majority contradicts it. It records that, restarts, and opens no log again.
+//!   Its data may be the only copy of acknowledged entries, so it retires only once an operator has published the next
 //!   generation. If neither side has a majority, both nodes report the trouble and keep running.
-//! - **It heals** if it is quarantined, no peer contradicts it, and every group has a leader with a majority that does not
-//!   count this node. It retires, and the automatic exchange admits it under its new id.
+//! - **It heals** if it is quarantined, no peer contradicts it, and every group has a leader with a majority that does
+//!   not count this node. It retires, and the automatic exchange admits it under its new id.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -38,8 +38,8 @@ pub fn advice_when_quarantined(name: &str) -> &'static str {
         "this node lost what it had acknowledged: once the other members work without it and none reports `forked`, \
          remove this member, move its data directory away, and add it again (members.md)"
     } else {
-        "this node lost what it had acknowledged: do not wipe it. Unless replace-after is 0, it sets its data aside and \
-         joins under a new id, once a majority works without it (members.md)"
+        "this node lost what it had acknowledged: do not wipe it. Unless replace-after is 0, it sets its data aside \
+         and joins under a new id, once a majority works without it (members.md)"
     }
 }
 

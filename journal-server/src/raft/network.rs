@@ -378,7 +378,7 @@ impl Link {
 
     fn refuse_quarantined(&self) -> Rpc<()> {
         if self.acknowledged.is_quarantined(self.target) {
-            Err(unreachable("quarantined: it lost what it had acknowledged, and must be replaced"))
+            Err(unreachable("quarantined: it lost what it had acknowledged, and needs a new id"))
         } else {
             Ok(())
         }
@@ -401,7 +401,7 @@ impl Link {
                 term,
                 acknowledged = acknowledged.map(tracing::field::display),
                 shown = last.map(tracing::field::display),
-                "a follower holds fewer entries than it acknowledged: it is quarantined and must be replaced"
+                "a follower holds fewer entries than it acknowledged: it is quarantined and needs a new id"
             );
             let _ = self.lost.try_send(node);
         }

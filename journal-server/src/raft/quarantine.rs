@@ -17,8 +17,8 @@
 //! decide.
 //!
 //! **No healthy node stays quarantined.** A quarantined node retires and joins again under a new id (`node/forks.rs`).
-//! The quarantine does not apply to that id. But a quarantined node may also be removed, and added again with its old directory and id. The old
-//! quarantine then no longer counts in any of the three places that knew of it:
+//! The quarantine does not apply to that id. But a quarantined node may also be removed, and added again with its old
+//! directory and id. The old quarantine then no longer counts in any of the three places that knew of it:
 //!
 //! - The catalogue's list of quarantined nodes. One entry takes the removed node off the list, and only later entries
 //!   make it a voter again. Any node that holds those later entries knows that the first entry is committed, and

@@ -1,9 +1,9 @@
 //! openraft's runtime: tokio, with randomness that a simulation can seed, and with sleeps that suit
 //! many groups in one process.
 //!
-//! Election timeouts are the only randomness of openraft. They are drawn from a thread-local generator that is seeded once:
-//! from the operating system in production, and from the simulation's seed in a simulation. The simulation runs every
-//! node on one thread, so one seed decides everything.
+//! Election timeouts are the only randomness of openraft. They are drawn from a thread-local generator that is seeded
+//! once: from the operating system in production, and from the simulation's seed in a simulation. The simulation runs
+//! every node on one thread, so one seed decides everything.
 
 use std::cell::Cell;
 use std::future::Future;

@@ -1,13 +1,13 @@
 //! The terms of a log, by which histories are compared (ADR 40).
 //!
 //! Raft assumes that equal log ids mean equal logs. That fails once a node returns to an old image of its disk, because
-//! it has forgotten votes and acknowledgements: a second leader may then write other entries at the same positions, even
-//! in the same term. So the first entry of every term holds a random number, the *nonce*.
+//! it has forgotten votes and acknowledgements: a second leader may then write other entries at the same positions,
+//! even in the same term. So the first entry of every term holds a random number, the *nonce*.
 //!
-//! A leader writes each position only once, and a process that starts must win an election before it writes. So two logs
-//! are equal up to a position if the term at that position begins at the same position and has the same nonce in both.
-//! The list of terms is stored with the replicated state, so that this comparison also works after a trim, which a
-//! checksum over the entries would not.
+//! A leader writes each position only once, and a process that starts must win an election before it writes. So two
+//! logs are equal up to a position if the term at that position begins at the same position and has the same nonce in
+//! both. The list of terms is stored with the replicated state, so that this comparison also works after a trim, which
+//! a checksum over the entries would not.
 
 use journal_log::{Kind, Log, LogEntry};
 use parking_lot::Mutex;
@@ -113,8 +113,8 @@ pub async fn read(log: &Log, offload: Offload, position: u64) -> Option<LogEntry
     offload.run(move || Ok(log.read_blocking(position, position + 1, 0)?)).await.ok()?.pop()
 }
 
-/// The first position that is known to differ, if the two histories cannot be one. `own_term` is the term of this node's
-/// vote, read after `own`. Raft rules out each of the three cases as long as no node forgets what it has synced:
+/// The first position that is known to differ, if the two histories cannot be one. `own_term` is the term of this
+/// node's vote, read after `own`. Raft rules out each of the three cases as long as no node forgets what it has synced:
 ///
 /// - The two nodes know different entries to be committed.
 /// - The other log lacks an entry that this node knows to be committed, although it has reached this node's term. That

@@ -267,8 +267,8 @@ impl Finder {
     }
 }
 
-/// Compares the adapter's history with the journal that `found` has replaced, if that journal is still on the same nodes.
-/// Otherwise the adapter would delete a forked store, taking the replacement for a copy of it.
+/// Compares the adapter's history with the journal that `found` has replaced, if that journal is still on the same
+/// nodes. Otherwise the adapter would delete a forked store, taking the replacement for a copy of it.
 async fn fork_of_replaced(found: &Found, record: &Record, mark: Option<Mark>) -> Option<Forked> {
     let mark = mark.filter(|_| record.fork.is_none() && record.cluster_id == found.description.cluster_id)?;
     let replaced = found.cluster.as_ref()?.journal_with_id(record.id);

@@ -5,9 +5,9 @@
 //! Only one of the two processes accepts clients at a time, except during the handover. The adapter process accepts
 //! them while it is ready. While the adapter process is starting, dead, or cut off from the journal, the supervisor
 //! accepts the clients and forwards them to a standby adapter on another machine. This is the failover; see
-//! [`tunnel`](etcd_replica::failover::tunnel). If no standby adapter is ready, clients wait in the sockets' accept queues,
-//! with one exception: an adapter process that is merely cut off from the journal then keeps its clients, and serves
-//! the requests that work without the journal. `policy` makes these decisions.
+//! [`tunnel`](etcd_replica::failover::tunnel). If no standby adapter is ready, clients wait in the sockets' accept
+//! queues, with one exception: an adapter process that is merely cut off from the journal then keeps its clients, and
+//! serves the requests that work without the journal. `policy` makes these decisions.
 //!
 //! The adapter process is killed only if it makes no progress: a thread is stuck, or apply is stuck although entries
 //! are waiting. It is not killed for a journal outage or for an entry that takes long
