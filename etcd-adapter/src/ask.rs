@@ -1,4 +1,4 @@
-//! `etcd-adapter hash`, and how commands fetch the pages of running adapters.
+//! How commands fetch the pages of running adapters.
 //!
 //! With `--cacert`, all addresses are contacted over TLS. An address may also be a URL; an `https` URL is never
 //! contacted in plain text.
@@ -39,25 +39,6 @@ pub struct Certificates {
     /// The private key of --cert
     #[arg(long, value_name = "FILE", requires = "cert")]
     key: Option<PathBuf>,
-}
-
-#[derive(Args)]
-#[command(after_help = "\
-Examples:
-  etcd-adapter hash --metrics-endpoints 10.0.0.11:2381,10.0.0.12:2381
-  etcd-adapter hash --cacert ca.crt --cert client.crt --key client.key")]
-pub struct HashArgs {
-    /// Metrics addresses of adapters (their --listen-metrics-urls)
-    #[arg(long, value_name = "HOST:PORT,..", value_delimiter = ',', default_value = "127.0.0.1:2381")]
-    metrics_endpoints: Vec<String>,
-    #[command(flatten)]
-    certificates: Certificates,
-}
-
-/// Prints the state hashes of adapters, one per line. Adapters at equal positions have equal hashes.
-pub async fn hash(HashArgs { metrics_endpoints, certificates }: HashArgs) -> anyhow::Result<()> {
-    let ask = async |address: &str| certificates.page(address, "/adapter/hash", None).await;
-    each(&metrics_endpoints, ask, |address, page| println!("{address} {page}")).await
 }
 
 impl Certificates {

@@ -23,14 +23,9 @@ pub struct Args {
 
 /// Asks one adapter after the other, until one has raised the level for all.
 pub async fn raise(Args { level, endpoints, access }: Args) -> anyhow::Result<()> {
-    let ask = async |endpoint: &str| {
-        let token = access.log_in(access.channel(endpoint)?).await?;
-        let token = token.as_ref().map(|token| token.to_str()).transpose()?;
-        access.certificates.send(Method::POST, endpoint, &format!("/adapter/level?to={level}"), token).await
-    };
     let mut failures = Vec::new();
     for endpoint in &endpoints {
-        match ask(endpoint).await {
+        match access.send(Method::POST, endpoint, &format!("/adapter/level?to={level}")).await {
             Ok(answer) => {
                 print!("{answer}");
                 return Ok(());

@@ -11,6 +11,7 @@ mod ask;
 mod capacity;
 mod compare;
 mod flags;
+mod hash;
 mod import;
 mod level;
 mod recover;
@@ -74,7 +75,7 @@ enum Command {
     /// Show the store's usage by key prefix, and the writes by client
     Usage(usage::Args),
     /// Show each adapter's journal position and state hash; at equal positions, the hashes must be equal
-    Hash(ask::HashArgs),
+    Hash(hash::Args),
 }
 
 fn command() -> clap::Command {
@@ -138,7 +139,7 @@ fn start(command: Command) -> anyhow::Result<()> {
             Command::Partitions(args) => capacity::partitions::run(args).await,
             Command::Tier(args) => capacity::tier::run(args).await,
             Command::Usage(args) => usage::run(args).await,
-            Command::Hash(args) => ask::hash(args).await,
+            Command::Hash(args) => hash::run(args).await,
         }
     });
     runtime.shutdown_background();

@@ -46,6 +46,13 @@ impl Access {
         dialer.channel(address)
     }
 
+    /// Logs in at an adapter, and sends it an HTTP request. Returns the body of the response.
+    pub async fn send(&self, method: http::Method, url: &str, path: &str) -> anyhow::Result<String> {
+        let token = self.log_in(self.channel(url)?).await?;
+        let token = token.as_ref().map(|token| token.to_str()).transpose()?;
+        self.certificates.send(method, url, path, token).await
+    }
+
     /// Returns a token, or `None` if there is no `--user` or authentication is not enabled.
     pub async fn log_in(&self, channel: Channel) -> anyhow::Result<Option<AsciiMetadataValue>> {
         log_in(channel, self.user.as_deref()).await

@@ -160,9 +160,8 @@ async fn with_authentication_only_root_sees_partitions_and_usage() {
     assert_has(&shown, "the most leases: alice 1.");
     assert_has(&run(adapter, "usage / --user=alice:secret").unwrap_err(), "role root");
     assert_has(&run(adapter, "usage / --user=root:secret").unwrap(), "/etcd-adapter/");
-    for address in [adapter.endpoint(), adapter.metrics_endpoint()] {
-        assert_eq!(get(address, "/adapter/usage", TIMEOUT).await.unwrap().status, 403);
-        assert_eq!(get(address, "/adapter/capacity", TIMEOUT).await.unwrap().status, 403);
+    for page in ["/adapter/usage", "/adapter/capacity", "/adapter/hash"] {
+        assert_eq!(get(adapter.endpoint(), page, TIMEOUT).await.unwrap().status, 403);
     }
     deployment.stop().await.unwrap();
 }

@@ -95,7 +95,9 @@ async fn the_last_copy_is_kept_and_handed_out_after_all_disks_are_lost() {
     adapter.start().unwrap();
     wait_unready(adapter, "cannot-continue", "etcd-adapter restore").await;
     assert_snapshot_for_root_only(adapter).await;
-    assert!(page(adapter, "/adapter/hash").await.contains("\"revision\":2"));
+    let hash = ["hash", "--endpoints", &adapter.endpoint().to_string(), "--user=root:secret"];
+    assert!(run(&mut deployment.tool("etcd-adapter", &hash)).unwrap().contains("\"revision\":2"));
+    assert!(run(&mut deployment.tool("etcd-adapter", &hash[..3])).unwrap_err().contains("role root"));
 
     cluster.create_adapters_journal().await.unwrap();
     wait_unready(adapter, "cannot-continue", "is not a replacement").await;

@@ -20,10 +20,10 @@ const SECTIONS: [(&str, &str, &[&[Metric]]); 7] = [
     ),
     (
         "Adapter",
-        "For memory, `part` is a part of the [budget for clients](../OPERATIONS.md#memory-of-clients). For keys,\n\
-         it is their first two segments: in Kubernetes, the kind. `client` is the user, else the certificate's name,\n\
-         else the address, or `local`; after the first hundred it is `other`. While authentication is enabled, the\n\
-         metrics by key are left out, and those by client are shown on `--listen-metrics-urls` only.",
+        "For memory, `part` is a part of the [budget for clients](../OPERATIONS.md#memory-of-clients). `client` is\n\
+         the user, else the certificate's name, else the address, or `local`; after the first hundred it is `other`.\n\
+         While authentication is enabled, the metrics by client and by partition are shown on\n\
+         `--listen-metrics-urls` only.",
         &[etcd_replica::metrics::ADAPTER],
     ),
     ("Supervisor", "These are on its adapter's page.", &[etcd_replica::metrics::SUPERVISOR]),

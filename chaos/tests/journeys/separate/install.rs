@@ -50,7 +50,7 @@ impl Journey {
             host.run(&format!("cd /; {readable} 2>/dev/null || true")).await.unwrap(),
             "/etc/journal/journal.toml\n"
         );
-        assert_eq!(self.servers[0].page("/adapter/usage?prefix=/registry/secrets/").await.unwrap().status, 403);
+        assert_eq!(self.servers[0].page("/adapter/usage?prefix=/registry/secrets/").await.unwrap().status, 404);
 
         // The commands for the client port take their certificate from the operator's shell.
         assert_has(&self.operator_on(0).run("etcd-adapter raise-level 1").await.unwrap(), "in force");

@@ -34,9 +34,6 @@ proto::declare_metrics! {
     Gauge adapter_answers_waiting "Answers that wait for memory";
     Counter adapter_answers_lost_total
         "Answers dropped because their client did not read, and others needed the memory";
-    Gauge adapter_stored_keys(part) "Keys";
-    Gauge adapter_stored_bytes(part) "Bytes of the keys' newest values";
-    Counter adapter_changes_total(part) "Changes of keys";
     Counter adapter_client_writes_total(client) "Requests that changed keys through this adapter";
     Counter adapter_client_written_bytes_total(client) "Length of the requests that changed keys";
     Gauge adapter_partition_bytes(partition) "The logical size of all versions, which is compared with the quota";

@@ -205,9 +205,10 @@ impl HealthSource for Health {
         }
     }
 
-    fn hash(&self) -> String {
+    async fn hash(&self, client: &Credentials) -> Result<String, String> {
         let shared = self.shared.get().cloned().or_else(|| self.offline.lock().upgrade());
-        let Some(shared) = shared else { return "null".into() };
+        let shared = shared.ok_or("this adapter does not serve yet")?;
+        shared.check_root_locally(client).await.map_err(needs_root)?;
         let ApplyStatus { applied, hash, flushed, disagrees, .. } = *shared.replica.apply_status.lock();
         let page = serde_json::json!({
             "name": shared.config.name,
@@ -218,7 +219,7 @@ impl HealthSource for Health {
             "hash": format!("{hash:032x}"),
             "disagrees_at": disagrees.map(|position| position.0),
         });
-        page.to_string()
+        Ok(page.to_string())
     }
 
     async fn usage(&self, client: &Credentials, prefix: &str) -> Result<String, String> {
@@ -295,6 +296,9 @@ fn level_reached(state: &State, level: u32) -> Result<u32, String> {
 }
 
 async fn check_root(shared: &Shared, client: &Credentials) -> Result<(), String> {
-    let is_root = shared.check_root(client).await;
-    is_root.map_err(|status| format!("this page needs a user with the role root: {}", status.message()))
+    shared.check_root(client).await.map_err(needs_root)
+}
+
+fn needs_root(status: tonic::Status) -> String {
+    format!("this page needs a user with the role root: {}", status.message())
 }

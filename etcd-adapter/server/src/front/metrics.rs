@@ -1,7 +1,8 @@
 //! `/metrics`: the adapter's own metrics, and etcd's metrics. The latter keep etcd's names, so that dashboards and
 //! alerts for etcd work.
+//!
+//! No label may come from the name of a key, because the metrics listener shows this page to any caller.
 
-use bytes::Bytes;
 use etcd_http2::memory::Budget;
 use etcd_replica::apply::ApplyStatus;
 use etcd_replica::boot::progress::Step;
@@ -17,9 +18,6 @@ use super::health::Health;
 use crate::api::{NOT_PROMOTED, Shared};
 use etcd_state::command::{AlarmKind, LEVEL};
 use etcd_state::mvcc::State;
-
-/// Maximum number of key prefixes that are shown.
-const PARTS_MAX: usize = 200;
 
 /// etcd's feature gates and their stages. All are reported as off, because none can be chosen here.
 const FEATURES: [(&str, &str); 9] = [
@@ -262,31 +260,11 @@ fn of_adapter(page: &mut Page, shared: &Shared, apply_status: &ApplyStatus) {
     page.one(adapter_hash_comparisons_total, apply_status.compared);
     page.one(adapter_hash_disagreements_total, apply_status.disagreed);
     page.one(adapter_replays_total, etcd_replica::boot::stores_dropped());
-    by_part(page, shared);
     page.each(adapter_tier_usage_ratio, capacity::ratios(shared));
     let progress = *shared.replica.checkpoints.lock();
     page.one(adapter_checkpoint_written_bytes, progress.written_bytes);
     page.one(adapter_checkpoints_registered_total, progress.registered);
     page.one(adapter_checkpoints_given_up_total, progress.given_up);
-}
-
-/// Writes the metrics of stored data and of changes, grouped by the first two path segments of the keys (for
-/// Kubernetes, by resource kind). Writes nothing while authentication is enabled, because the labels would reveal key
-/// names.
-fn by_part(page: &mut Page, shared: &Shared) {
-    if shared.replica.view.has_auth() {
-        return;
-    }
-    let label = |part: &[u8]| [String::from_utf8_lossy(part).into_owned()];
-    let usage = shared.replica.view.with_state(|state| {
-        let index = state.index();
-        let parts = index.usage(&Bytes::new()).into_iter().take(PARTS_MAX);
-        let below = parts.flat_map(|part| if part.part.is_empty() { vec![part] } else { index.usage(&part.part) });
-        below.take(PARTS_MAX).collect::<Vec<_>>()
-    });
-    page.each(adapter_stored_keys, usage.iter().map(|part| (label(&part.part), part.keys)));
-    page.each(adapter_stored_bytes, usage.iter().map(|part| (label(&part.part), part.bytes)));
-    page.each(adapter_changes_total, shared.metrics.changes.all().iter().map(|(part, count)| (label(part), count)));
 }
 
 /// The series come from the table in force, so the table bounds them, and those of a removed partition vanish.

@@ -32,8 +32,11 @@ pub trait HealthSource: Send + Sync + 'static {
     async fn check(&self, check: Check) -> Result<(), String>;
     /// If `with_users` is set, metrics that contain user names are included even if authentication is enabled.
     fn metrics(&self, page: &mut Page, with_users: bool);
-    /// The adapter's applied position and its state hash at that position, as JSON.
-    fn hash(&self) -> String;
+    /// The adapter's applied position and its state hash at that position, as JSON. The error says why the page is not
+    /// shown to this client.
+    async fn hash(&self, _client: &Credentials) -> Result<String, String> {
+        Err("this adapter does not serve yet".to_owned())
+    }
     /// The number and size of the keys below a prefix, grouped by their next path segment, as JSON. The error says why
     /// the page is not shown to this client.
     async fn usage(&self, _client: &Credentials, _prefix: &str) -> Result<String, String> {
@@ -88,6 +91,10 @@ impl Check {
     }
 }
 
+/// The only pages of a metrics listener, by the first segment of their paths. That listener does not check who calls,
+/// so nothing on these pages may depend on the names of keys, apart from the names of partitions.
+const FOR_MONITORING: [&str; 5] = ["health", "livez", "readyz", "metrics", "version"];
+
 const LIVE: &[Check] = &[Check::SerializableRead, Check::Applying];
 const READY: &[Check] = &[
     Check::DataCorruption,
@@ -104,8 +111,8 @@ const READY: &[Check] = &[
 pub struct Pages {
     source: Arc<dyn HealthSource>,
     counts: Arc<PageCounts>,
-    /// Whether the listener serves only these pages. Such a listener is meant for monitoring and not for clients, so
-    /// its `/metrics` shows user names even while authentication is enabled, and only it has `/adapter/hash`.
+    /// Whether the listener serves only [`FOR_MONITORING`]. Such a listener is not meant for clients, so its `/metrics`
+    /// shows user names even while authentication is enabled.
     alone: bool,
     other_metrics: Arc<BTreeMap<&'static str, ReadMetrics>>,
 }
@@ -120,7 +127,7 @@ impl Pages {
         Pages { other_metrics: Arc::new(others), ..self }
     }
 
-    /// The same pages, for a listener that serves nothing else.
+    /// The pages of a metrics listener.
     pub fn alone(self) -> Self {
         Pages { alone: true, ..self }
     }
@@ -152,12 +159,12 @@ impl Pages {
                 ),
             };
         }
+        let first = path.trim_start_matches('/').split('/').next().unwrap_or_default();
+        if self.alone && !FOR_MONITORING.contains(&first) {
+            return text(StatusCode::NOT_FOUND, "this port serves only health and metrics\n".into());
+        }
         match path {
             "/metrics" => respond(StatusCode::OK, CONTENT_TYPE, self.metrics()),
-            // Without users, any caller could list the names of all keys here, without a client's certificate.
-            "/adapter/usage" if self.alone => {
-                text(StatusCode::FORBIDDEN, "keys are shown only on --listen-client-urls\n".into())
-            }
             "/adapter/usage" => {
                 let prefix = query.iter().find(|(key, _)| key == "prefix").map_or("", |(_, prefix)| prefix);
                 match self.source.usage(&client(), prefix).await {
@@ -169,8 +176,7 @@ impl Pages {
                 Ok(page) => respond(StatusCode::OK, "application/json", page),
                 Err(why) => text(StatusCode::FORBIDDEN, why + "\n"),
             },
-            // Not on a listener for monitoring, because that one does not check who calls.
-            "/adapter/level" if request.method() == Method::POST && !self.alone => {
+            "/adapter/level" if request.method() == Method::POST => {
                 let level = query.iter().find(|(key, _)| key == "to").and_then(|(_, level)| level.parse().ok());
                 let Some(level) = level else { return text(StatusCode::BAD_REQUEST, "`to` must be a level\n".into()) };
                 match self.source.raise_level(&client(), level).await {
@@ -178,9 +184,11 @@ impl Pages {
                     Err(why) => text(StatusCode::FORBIDDEN, why + "\n"),
                 }
             }
-            "/adapter/hash" if self.alone => respond(StatusCode::OK, "application/json", self.source.hash()),
-            // The hash has no key, so a client could test guesses of a value against it.
-            "/adapter/hash" => text(StatusCode::FORBIDDEN, "the hash is shown only on --listen-metrics-urls\n".into()),
+            // The hash has no key, so a reader can test guesses of keys and values against it.
+            "/adapter/hash" => match self.source.hash(&client()).await {
+                Ok(page) => respond(StatusCode::OK, "application/json", page),
+                Err(why) => text(StatusCode::FORBIDDEN, why + "\n"),
+            },
             "/health" | "/version" | "/debug/vars" if !get => not_allowed(),
             "/debug/vars" => respond(StatusCode::OK, "application/json; charset=utf-8", variables()),
             "/health" => self.health(&query).await,
@@ -387,10 +395,6 @@ mod tests {
         }
 
         fn metrics(&self, _: &mut Page, _: bool) {}
-
-        fn hash(&self) -> String {
-            "{}".into()
-        }
     }
 
     async fn ask(method: Method, failing: &[Check], path: &str) -> (StatusCode, String) {

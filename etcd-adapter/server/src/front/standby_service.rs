@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use etcd_replica::auth::Credentials;
 use etcd_replica::config::{Url, url};
 use etcd_replica::failover::tunnel::{Answer, Host, TunnelRequest};
 use etcd_replica::process::drain::Drain;
@@ -102,7 +103,7 @@ impl HealthSource for TunnelPages {
 
     fn metrics(&self, _: &mut Page, _: bool) {}
 
-    fn hash(&self) -> String {
-        "null".into()
+    async fn hash(&self, _: &Credentials) -> Result<String, String> {
+        self.check(Check::DataCorruption).await.map(|()| String::new())
     }
 }

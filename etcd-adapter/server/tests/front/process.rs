@@ -22,7 +22,7 @@ fn program() -> std::path::PathBuf {
 }
 
 async fn hash(args: Vec<String>) -> Output {
-    let run = move || Command::new(program()).args(["hash", "--metrics-endpoints"]).args(args).output().unwrap();
+    let run = move || Command::new(program()).args(["hash", "--endpoints"]).args(args).output().unwrap();
     tokio::task::spawn_blocking(run).await.unwrap()
 }
 
@@ -36,9 +36,9 @@ fn printed_page(output: &Output) -> Option<String> {
 #[tokio::test]
 async fn hashes_are_read_with_and_without_certificates() {
     let plain = World::with(&["--listen-metrics-urls=http://127.0.0.1:0"]).await;
-    let refused = hash(vec![plain.adapter.addresses[0].clone()]).await;
-    assert!(!refused.status.success() && String::from_utf8_lossy(&refused.stderr).contains("--listen-metrics-urls"));
-    let address = plain.adapter.metrics_addresses[0].clone();
+    let refused = hash(vec![plain.adapter.metrics_addresses[0].clone()]).await;
+    assert!(!refused.status.success() && String::from_utf8_lossy(&refused.stderr).contains("only health and metrics"));
+    let address = plain.adapter.addresses[0].clone();
     for address in [address.clone(), format!("http://{address}")] {
         let page = printed_page(&hash(vec![address]).await).unwrap();
         assert!(page.starts_with("{\"applied\":"), "{page}");
@@ -47,8 +47,8 @@ async fn hashes_are_read_with_and_without_certificates() {
     let authority = Authority::new();
     authority.issue("server", "127.0.0.1");
     authority.issue("client", "client.example");
-    let adapter = start_secured(&authority, &["--client-cert-auth", "--listen-metrics-urls=https://127.0.0.1:0"]).await;
-    let tls_address = adapter.metrics_addresses[0].clone();
+    let adapter = start_secured(&authority, &["--client-cert-auth"]).await;
+    let tls_address = adapter.addresses[0].clone();
     let flag = |name: &str, file: &str| [format!("--{name}"), authority.path(file).display().to_string()];
     let cert_flags = [flag("cert", "client.pem"), flag("key", "client.key")].concat();
     let with_ca = [vec![tls_address.clone()], flag("cacert", "ca.pem").into()].concat();

@@ -91,7 +91,7 @@ impl Shared {
     }
 
     /// Like [`Shared::check_root`], but also accepts a local token, and does not wait for a journal that is lost.
-    pub(in crate::api) async fn check_root_locally(&self, client: &Credentials) -> Result<(), Status> {
+    pub(crate) async fn check_root_locally(&self, client: &Credentials) -> Result<(), Status> {
         if self.is_local_root(client) {
             Ok(())
         } else if self.replica.has_leader() {
