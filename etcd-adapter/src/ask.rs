@@ -16,7 +16,7 @@ use http::{Method, Request, StatusCode};
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper_util::rt::TokioIo;
 use journal_client::Tls;
-use journal_client::tls::Identity;
+use journal_client::tls::{Identity, Role};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -70,7 +70,7 @@ impl Certificates {
             let stream = TcpStream::connect(bare).await?;
             let Some(tls) = tls else { return exchange(stream, method, bare, path, token).await };
             let host = bare.rsplit_once(':').map_or(bare, |(host, _)| host).trim_matches(['[', ']']);
-            let mut config = tls.client_config()?;
+            let mut config = tls.client_config(Role::Adapter)?;
             config.alpn_protocols = vec![b"http/1.1".to_vec()];
             let stream = TlsConnector::from(Arc::new(config)).connect(tls.server_name_of(host)?, stream).await?;
             exchange(stream, method, bare, path, token).await

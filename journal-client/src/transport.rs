@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use tonic::transport::Endpoint;
 
 pub use crate::channel::Channel;
-use crate::tls::{CertificateStatus, PresentsCertificate, Reloading, Tls, TlsError};
+use crate::tls::{CertificateStatus, PresentsCertificate, Reloading, Role, Tls, TlsError};
 
 /// TCP user timeout: a connection whose peer acknowledges nothing for this long is closed.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(15);
@@ -54,11 +54,16 @@ enum Security {
 }
 
 impl TcpConnector {
-    /// With `tls`, every connection is encrypted and both sides present certificates. Without it, only
-    /// loopback addresses are allowed, unless `plaintext` is set.
+    /// Connects to nodes. With `tls`, every connection is encrypted, both sides present certificates, and the server
+    /// must have the [`Role`] of a node. Without it, only loopback addresses are allowed, unless `plaintext` is set.
     pub fn new(tls: Option<Tls>, plaintext: bool) -> Result<Self, TlsError> {
+        TcpConnector::to(Role::Node, tls, plaintext)
+    }
+
+    /// Like [`TcpConnector::new`], for servers with this role.
+    pub fn to(role: Role, tls: Option<Tls>, plaintext: bool) -> Result<Self, TlsError> {
         let security = match (tls, plaintext) {
-            (Some(tls), _) => Security::Tls(Arc::new(Reloading::new(tls, |tls| tls.client_config())?)),
+            (Some(tls), _) => Security::Tls(Arc::new(Reloading::new(tls, move |tls| tls.client_config(role.clone()))?)),
             (None, true) => Security::Plaintext,
             (None, false) => Security::PlaintextOnLoopback,
         };

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use journal_client::tls::{Identity, Reloading};
+use journal_client::tls::{Identity, Reloading, Role};
 use journal_client::transport::{ChannelOptions, channel};
 use journal_client::{Connector, TcpConnector, Tls};
 use openssl::asn1::Asn1Time;
@@ -298,7 +298,7 @@ async fn a_certificate_without_its_key_is_refused() {
     let [client, thief] = ["client", "thief"].map(|name| self_signed_p521(dir.path(), name, None));
     let address = echo(Tls { ca: client.ca.clone(), ..server.clone() }).await;
     let connects_with_key_of = async |holder: &Tls| {
-        let mut config = Tls { ca: server.ca.clone(), ..holder.clone() }.client_config().unwrap();
+        let mut config = Tls { ca: server.ca.clone(), ..holder.clone() }.client_config(Role::Node).unwrap();
         let key = config.client_auth_cert_resolver.resolve(&[], &[]).unwrap().key.clone();
         let chain = vec![CertificateDer::from_pem_file(&client.ca).unwrap()];
         config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(CertifiedKey::new(chain, key)));

@@ -5,7 +5,6 @@ use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
 use std::sync::Arc;
 
-use journal_client::TcpConnector;
 use journal_log::disk::real::RealFs;
 use journal_server::config::{self, Config};
 use journal_server::process::address_override::AddressOverrides;
@@ -116,7 +115,7 @@ fn code(exit: ExitReason) -> ExitCode {
 async fn run(config: Config) -> ExitReason {
     let started = async {
         let start = |why: String| Failure { exit: ExitReason::Start, why };
-        let connector = TcpConnector::new(reload::client_tls(&config), config.tls.is_none());
+        let connector = reload::connector(&config);
         let connector = connector.map_err(|error| Failure { exit: ExitReason::Config, why: error.to_string() })?;
         let mut terminate = signal(SignalKind::terminate()).map_err(|error| start(error.to_string()))?;
         let mut interrupt = signal(SignalKind::interrupt()).map_err(|error| start(error.to_string()))?;

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use journal_client::tls::{Identity as Certificate, PresentsCertificate, Reloading, Tls};
+use journal_client::TcpConnector;
+use journal_client::tls::{Identity as Certificate, PresentsCertificate, Reloading, Role, Tls, TlsError};
 use proto::Trouble;
 
 use crate::api::rules::Rules;
@@ -28,8 +29,15 @@ fn export_expiry(tls: &Reloading<rustls::ServerConfig>) {
     }
 }
 
+/// Connects to other nodes. A server must be among `tls-peer-names`, as a caller must, because its answers count as
+/// votes, and can make this node retire.
+pub fn connector(config: &Config) -> Result<TcpConnector, TlsError> {
+    let names = config.tls.iter().flat_map(|tls| tls.peer_names.clone()).collect();
+    TcpConnector::to(Role::Listed(names), client_tls(config), config.tls.is_none())
+}
+
 /// The certificates that this node presents, as a server and as a client of the other nodes.
-pub fn client_tls(config: &Config) -> Option<Tls> {
+fn client_tls(config: &Config) -> Option<Tls> {
     config.tls.as_ref().map(|tls| Tls {
         ca: tls.ca.clone(),
         identity: Some(Certificate { cert: tls.cert.clone(), key: tls.key.clone() }),

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
-use journal_client::tls::Identity;
+use journal_client::tls::{Identity, Role};
 use journal_client::transport::{Channel, ChannelOptions, channel};
 use journal_client::{TcpConnector, Tls};
 use parking_lot::{Mutex, MutexGuard};
@@ -179,7 +179,8 @@ impl Server {
             connect_timeout: TIMEOUT,
             ..ChannelOptions::default()
         };
-        let connector = TcpConnector::new(tls, false).expect("the deployment has issued these certificates");
+        let connector =
+            TcpConnector::to(Role::Adapter, tls, false).expect("the deployment has issued these certificates");
         channel(&self.endpoint().to_string(), Arc::new(connector), &options).expect("a socket address is valid")
     }
 

@@ -22,6 +22,7 @@ mod first_session;
 mod five_nodes;
 mod flood;
 mod found_later;
+mod impostors;
 mod leader_cut_off;
 mod leader_killed;
 mod live_page;

@@ -60,7 +60,7 @@ async fn only_peers_reach_the_peer_pages_of_stock_etcd() {
             let files = local_cluster::certificate_files(&members.dir().join("tls"), name);
             let identity = Some(Identity { cert: files.cert, key: files.key }).filter(|files| files.cert.exists());
             let tls = Tls { ca: files.ca, identity, server_name: None };
-            let mut config = tls.client_config().unwrap();
+            let mut config = tls.client_config(journal_client::tls::Role::Node).unwrap();
             // As etcd's Raft transport does.
             config.alpn_protocols.clear();
             let connector = tokio_rustls::TlsConnector::from(Arc::new(config));

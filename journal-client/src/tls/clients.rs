@@ -1,4 +1,4 @@
-//! Checks client certificates: authority, revocation and names.
+//! Checks client certificates: authority, revocation, names and role. A server's names and role are checked here, too.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -7,12 +7,13 @@ use rustls::client::danger::HandshakeSignatureValid;
 use rustls::client::verify_server_name;
 use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, SignatureScheme};
+use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, OtherError, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
+use super::roles::{self, Role};
 use super::trust::Trust;
-use super::{TlsError, signatures};
+use super::{Identity, TlsError, read_certificates, signatures};
 
 /// What a server requires of a client's certificate.
 #[derive(Debug, Clone, PartialEq)]
@@ -29,24 +30,18 @@ pub struct Clients {
     /// Admit a client only if its certificate could also serve as a server's: the extended key usage must allow server
     /// authentication.
     pub servers_only: bool,
+    /// The role that the certificate must have. `None` turns this check off.
+    pub role: Option<Role>,
 }
 
 impl Clients {
     /// Admits every client with a certificate of these authorities.
     pub fn of(ca: PathBuf) -> Clients {
-        Clients { ca, revoked: None, names: Vec::new(), common_names: Vec::new(), servers_only: false }
+        Clients { ca, revoked: None, names: Vec::new(), common_names: Vec::new(), servers_only: false, role: None }
     }
 
     pub(super) fn files(&self) -> impl Iterator<Item = &Path> {
         [Some(&self.ca), self.revoked.as_ref()].into_iter().flatten().map(PathBuf::as_path)
-    }
-
-    pub(super) fn trust(&self) -> Result<Trust, TlsError> {
-        Trust::read(&self.ca, self.revoked.as_deref())
-    }
-
-    pub(super) fn verifier(&self) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
-        Ok(Arc::new(ClientVerifier { trust: self.trust()?, clients: self.clone() }))
     }
 }
 
@@ -69,14 +64,39 @@ fn is_for_servers(der: &[u8]) -> bool {
     certificate.extended_key_usage().is_ok_and(|usage| usage.is_none_or(|usage| usage.value.server_auth))
 }
 
-/// Checks a client's certificate against everything that [`Clients`] requires.
+/// Checks the other end's certificate against everything that [`Clients`] requires.
 #[derive(Debug)]
-struct ClientVerifier {
-    trust: Trust,
+pub(super) struct Verifier {
+    pub trust: Trust,
     clients: Clients,
+    /// The names in this end's certificate.
+    own: Vec<String>,
 }
 
-impl ClientCertVerifier for ClientVerifier {
+impl Verifier {
+    pub fn new(clients: &Clients, own: Option<&Identity>) -> Result<Verifier, TlsError> {
+        let trust = Trust::read(&clients.ca, clients.revoked.as_deref())?;
+        let chain = own.map(|own| read_certificates(&own.cert)).transpose()?.unwrap_or_default();
+        let own = chain.first().and_then(|own| roles::names(own).ok()).unwrap_or_default();
+        Ok(Verifier { trust, clients: clients.clone(), own })
+    }
+
+    pub fn check_names(&self, other: &CertificateDer<'_>) -> Result<(), rustls::Error> {
+        let Clients { names, common_names, role, .. } = &self.clients;
+        if let Some(role) = role {
+            let other = roles::names(other).map_err(|_| CertificateError::BadEncoding)?;
+            role.check(&self.own, &other).map_err(|wrong| OtherError(Arc::new(wrong)))?;
+        }
+        let has_common_name = || common_name(other).is_some_and(|name| common_names.contains(&name));
+        if (names.is_empty() || is_valid_for(other, names)) && (common_names.is_empty() || has_common_name()) {
+            Ok(())
+        } else {
+            Err(CertificateError::ApplicationVerificationFailure.into())
+        }
+    }
+}
+
+impl ClientCertVerifier for Verifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &self.trust.subjects
     }
@@ -88,12 +108,8 @@ impl ClientCertVerifier for ClientVerifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
         self.trust.verify_client(end_entity, intermediates, now)?;
-        let Clients { names, common_names, servers_only, .. } = &self.clients;
-        let has_common_name = || common_name(end_entity).is_some_and(|name| common_names.contains(&name));
-        if (names.is_empty() || is_valid_for(end_entity, names))
-            && (common_names.is_empty() || has_common_name())
-            && (!servers_only || is_for_servers(end_entity))
-        {
+        self.check_names(end_entity)?;
+        if !self.clients.servers_only || is_for_servers(end_entity) {
             Ok(ClientCertVerified::assertion())
         } else {
             Err(CertificateError::ApplicationVerificationFailure.into())
@@ -141,7 +157,7 @@ mod tests {
             let mut params = CertificateParams::new(vec!["a".to_owned()]).unwrap();
             params.extended_key_usages = usages.to_vec();
             let certificate = params.signed_by(&KeyPair::generate().unwrap(), &issuer).unwrap();
-            let verifier = Clients { servers_only, ..Clients::of(ca.clone()) }.verifier().unwrap();
+            let verifier = Verifier::new(&Clients { servers_only, ..Clients::of(ca.clone()) }, None).unwrap();
             verifier.verify_client_cert(certificate.der(), &[], UnixTime::now()).is_ok()
         };
         let [client, server] = [ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];

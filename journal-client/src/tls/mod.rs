@@ -9,6 +9,7 @@
 mod clients;
 mod handshakes;
 mod refused;
+mod roles;
 mod signatures;
 mod trust;
 
@@ -29,11 +30,13 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use x509_parser::certificate::{Validity, X509Certificate};
 use x509_parser::prelude::{FromDer, X509Version};
 
+use clients::Verifier;
 pub use clients::{Clients, common_name, is_valid_for};
 pub use handshakes::Handshakes;
 pub use refused::log_refused;
+pub use roles::{Role, matches, names};
 pub use signatures::signing_key;
-use trust::{ServerVerifier, Trust};
+use trust::ServerVerifier;
 
 /// Certificate files of a node or a client.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -88,9 +91,10 @@ impl Tls {
         ServerName::try_from(name.to_owned()).map_err(|_| TlsError::ServerName(name.to_owned()))
     }
 
-    /// The client side's configuration.
-    pub fn client_config(&self) -> Result<ClientConfig, TlsError> {
-        client_config(Some(Trust::read(&self.ca, None)?), self.identity.as_ref())
+    /// The configuration for connecting to a server with this role.
+    pub fn client_config(&self, role: Role) -> Result<ClientConfig, TlsError> {
+        let servers = Clients { role: Some(role), ..Clients::of(self.ca.clone()) };
+        client_config(Some(&servers), self.identity.as_ref())
     }
 
     /// The server side's configuration: every client must present a certificate issued by `ca`.
@@ -135,7 +139,7 @@ impl FrontTls {
         let identity = self.identity.read()?;
         let builder = self.options.server()?;
         let builder = match &self.clients {
-            Some(clients) => builder.with_client_cert_verifier(clients.verifier()?),
+            Some(clients) => builder.with_client_cert_verifier(Arc::new(Verifier::new(clients, Some(&self.identity))?)),
             None => builder.with_no_client_auth(),
         };
         let mut config = builder.with_cert_resolver(identity);
@@ -150,19 +154,20 @@ impl FrontTls {
         Ok(config)
     }
 
-    /// The configuration for connecting to another server with the same settings. That server's certificate is checked
-    /// against the authorities and revocation lists of `clients`. Without `clients`, it is not checked at all.
+    /// The configuration for connecting to another server with the same settings. As in etcd, that server's certificate
+    /// must meet `clients`, too. Without `clients`, it is not checked at all.
     pub fn client_config(&self) -> Result<ClientConfig, TlsError> {
-        client_config(self.clients.as_ref().map(Clients::trust).transpose()?, Some(&self.identity))
+        client_config(self.clients.as_ref(), Some(&self.identity))
     }
 }
 
-fn client_config(trust: Option<Trust>, identity: Option<&Identity>) -> Result<ClientConfig, TlsError> {
+fn client_config(servers: Option<&Clients>, identity: Option<&Identity>) -> Result<ClientConfig, TlsError> {
+    let verifier = servers.map(|servers| Verifier::new(servers, identity)).transpose()?;
     let builder = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .expect("the provider supports the default versions")
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(ServerVerifier(trust)));
+        .with_custom_certificate_verifier(Arc::new(ServerVerifier(verifier)));
     let mut config = match identity {
         None => builder.with_no_client_auth(),
         Some(identity) => builder.with_client_cert_resolver(identity.read()?),

@@ -23,6 +23,7 @@ use rustls::{
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, UnixTime};
 
+use super::clients::Verifier;
 use super::{TlsError, parse, provider, read_certificates, signatures};
 
 /// Maximum number of certificates that the other side may present after its own. It limits the time that a stranger can
@@ -208,7 +209,7 @@ fn read_revoked(path: &Path) -> Result<Vec<X509Crl>, TlsError> {
 /// Checks a server's certificate. Without authorities, it accepts every certificate, so that the connection is
 /// encrypted but not authenticated.
 #[derive(Debug)]
-pub(super) struct ServerVerifier(pub Option<Trust>);
+pub(super) struct ServerVerifier(pub Option<Verifier>);
 
 impl ServerCertVerifier for ServerVerifier {
     fn verify_server_cert(
@@ -219,8 +220,9 @@ impl ServerCertVerifier for ServerVerifier {
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if let Some(trust) = &self.0 {
-            trust.verify_server(end_entity, intermediates, server_name, now)?;
+        if let Some(verifier) = &self.0 {
+            verifier.trust.verify_server(end_entity, intermediates, server_name, now)?;
+            verifier.check_names(end_entity)?;
         }
         Ok(ServerCertVerified::assertion())
     }

@@ -4,10 +4,7 @@
 //! request cannot change the caller.
 
 use std::fmt;
-use std::net::IpAddr;
 use std::sync::Arc;
-
-use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 /// The other end of a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,31 +22,11 @@ pub const ANONYMOUS: &str = "anonymous";
 impl Caller {
     /// Reads the names of a certificate whose signature was already verified.
     pub fn of_certificate(der: &[u8]) -> Result<Caller, String> {
-        let (_, certificate) = X509Certificate::from_der(der).map_err(|error| error.to_string())?;
-        let mut names: Vec<String> = Vec::new();
-        for common_name in certificate.subject().iter_common_name() {
-            names.extend(common_name.as_str().ok().map(str::to_owned));
-        }
-        let alternatives = certificate.subject_alternative_name().map_err(|error| error.to_string())?;
-        for name in alternatives.iter().flat_map(|extension| &extension.value.general_names) {
-            names.extend(match name {
-                GeneralName::DNSName(name) | GeneralName::URI(name) | GeneralName::RFC822Name(name) => {
-                    Some((*name).to_owned())
-                }
-                GeneralName::IPAddress(bytes) => ip(bytes).map(|address| address.to_string()),
-                _ => None,
-            });
-        }
-        let mut seen = Vec::with_capacity(names.len());
-        for name in names {
-            if !name.is_empty() && !seen.contains(&name) {
-                seen.push(name);
-            }
-        }
-        if seen.is_empty() {
+        let names = journal_client::tls::names(der)?;
+        if names.is_empty() {
             Err("the certificate has neither a common name nor an alternative name".into())
         } else {
-            Ok(Caller::Certified { names: seen })
+            Ok(Caller::Certified { names })
         }
     }
 
@@ -76,10 +53,6 @@ impl fmt::Display for Caller {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.names().next().unwrap_or("nameless"))
     }
-}
-
-fn ip(bytes: &[u8]) -> Option<IpAddr> {
-    <[u8; 4]>::try_from(bytes).map(IpAddr::from).or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }
 
 #[cfg(test)]

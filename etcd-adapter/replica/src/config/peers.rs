@@ -67,6 +67,8 @@ impl Peers {
     /// Relaxes the rule for a member, whose node listens at the same URLs. A program that reaches that node can read
     /// and write all data anyway, so only clients that prove their identity are kept from unauthenticated peers.
     pub fn share_with_node(&mut self, clients_have_certificates: bool) {
+        // The peers of a member are members and nodes, and are checked as etcd checks them.
+        self.tls.iter_mut().flat_map(|tls| &mut tls.clients).for_each(|clients| clients.role = None);
         self.open = if clients_have_certificates { Err(Unsafe::ClientsUseTls) } else { Ok(Reach::Network) };
         let closed = std::mem::take(&mut self.closed).into_iter().map(|(url, _)| url);
         let urls = std::mem::take(&mut self.listen).into_iter().chain(closed).collect();

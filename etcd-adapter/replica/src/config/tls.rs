@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use journal_client::tls::{Clients, FrontTls, Identity, TlsOptions};
+use journal_client::tls::{Clients, FrontTls, Identity, Role, TlsOptions};
 use rustls::pki_types::ServerName;
 use rustls::version::{TLS12, TLS13};
 use rustls::{ALL_VERSIONS, SupportedCipherSuite, SupportedProtocolVersion};
@@ -99,7 +99,8 @@ pub fn build_peers(
     // `servers_only` refuses certificates that are valid only for client authentication. Clients must stay out, even
     // if their certificates come from the same CA as those of peers, because a peer is trusted to name the user of each
     // client that it forwards. Clients may have other usages, too, so `StandbyService` also checks the peer's host.
-    let clients = ca.map(|ca| Clients { ca, revoked, names, common_names, servers_only: true });
+    let clients =
+        ca.map(|ca| Clients { ca, revoked, names, common_names, servers_only: true, role: Some(Role::Adapter) });
     Some(FrontTls { identity: Identity { cert, key }, clients, options })
 }
 
@@ -137,7 +138,7 @@ fn build_clients(g: &mut GivenValues, serves_cert_file: bool) -> Option<Clients>
     } else if ca.is_none() && demanded {
         g.ignored.push("client-cert-auth (without trusted-ca-file, no client needs a certificate)".into());
     }
-    ca.map(|ca| Clients { ca, revoked, names, common_names, servers_only: false })
+    ca.map(|ca| Clients { ca, revoked, names, common_names, servers_only: false, role: None })
 }
 
 fn build_tls_options(g: &mut GivenValues) -> TlsOptions {

@@ -10,7 +10,7 @@ use etcd_server::adapter::Adapter;
 use etcd_server::front::connection::{Stream, admitted, certificates};
 use hyper_util::rt::TokioIo;
 use journal_client::Tls;
-use journal_client::tls::{Clients, FrontTls, Identity, PresentsCertificate, TlsOptions};
+use journal_client::tls::{Clients, FrontTls, Identity, PresentsCertificate, Role, TlsOptions};
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::lease_client::LeaseClient;
 use proto::etcd::watch_client::WatchClient;
@@ -113,7 +113,9 @@ async fn a_connection_has_the_common_name_that_its_client_proved() {
     authority.issue("client", "client.example");
     let (ca, options) = (authority.path("ca.pem"), TlsOptions::default());
     let server = FrontTls { identity: authority.identity("server"), clients: Some(Clients::of(ca.clone())), options };
-    let client = Tls { ca, identity: Some(authority.identity("client")), server_name: None }.client_config().unwrap();
+    let client = Tls { ca, identity: Some(authority.identity("client")), server_name: None }
+        .client_config(Role::Adapter)
+        .unwrap();
     let (near, far) = tokio::io::duplex(64 << 10);
     let connecting = tokio_rustls::TlsConnector::from(Arc::new(client)).connect("localhost".try_into().unwrap(), near);
     let admitting = admitted(Stream::Given(Box::new(far)), certificates(Some(&server)).unwrap(), false);
@@ -200,7 +202,7 @@ pub async fn secured(
         identity: cert_and_key.map(|(cert, key)| Identity { cert, key }),
         server_name: Some(name.to_owned()),
     };
-    let config = std::sync::Arc::new(tls.client_config().map_err(|error| error.to_string())?);
+    let config = std::sync::Arc::new(tls.client_config(Role::Adapter).map_err(|error| error.to_string())?);
     let server = tls.server_name_of("unused").map_err(|error| error.to_string())?;
     let address = address.to_owned();
     let connector = tower::service_fn(move |_| {
