@@ -96,9 +96,9 @@ async fn run_adapter(settings: Settings, plan: AdapterPlan) -> anyhow::Result<()
         other_metrics.insert(metrics::ARCHIVER_PATH, metrics::reader(archiver));
     }
     let nodes = Arc::new(Nodes { peers, own, address: settings.address.clone(), directory: directory.clone() });
-    let keep_peer_urls: Option<KeepPeerUrls> = Some(Arc::new(move |urls| {
-        if let Err(error) = directory.keep_peer_tls(&urls) {
-            tracing::warn!("cannot record which peers have no TLS: {error:#}");
+    let keep_peer_urls: Option<KeepPeerUrls> = Some(Arc::new(move |urls, has_users| {
+        if let Err(error) = directory.keep_peer_tls(&urls).and_then(|()| directory.keep_has_users(has_users)) {
+            tracing::warn!("cannot record what the peer port needs to know: {error:#}");
         }
     }));
     let own_cluster = own_cluster(&settings);

@@ -6,6 +6,7 @@
 //! member/snap            the guard file: a regular file where etcd needs a directory, so that stock etcd exits
 //! member/member.json     the record: how this member came to its journal
 //! member/peer-tls        for each member's address, whether its peer URLs demand TLS
+//! member/has-users       whether authentication is enabled
 //! member/journal/        the node's data directory (WAL-DIR/journal with --wal-dir)
 //! member/adapter/        the adapter's store (or ETCD_STORE_DIR)
 //! member/snap.etcd/      etcd's `snap` directory, while the guard file has its place
@@ -37,6 +38,7 @@ const GUARD_FILE: &str = "snap";
 pub const ETCD_SNAP: &str = "snap.etcd";
 const RECORD: &str = "member.json";
 const PEER_TLS: &str = "peer-tls";
+const HAS_USERS: &str = "has-users";
 
 const GUARD_TEXT: &str = "\
 This member keeps its data in a journal, which stock etcd cannot read. This file has the place of etcd's directory
@@ -167,6 +169,7 @@ impl Directory {
 
     pub fn remove_record(&self) -> anyhow::Result<()> {
         self.remove(PEER_TLS)?;
+        self.remove(HAS_USERS)?;
         self.remove(RECORD)
     }
 
@@ -187,6 +190,25 @@ impl Directory {
             return Ok(());
         }
         self.write(PEER_TLS, &listed)
+    }
+
+    /// The record, if the member is on the journal.
+    pub fn record(&self) -> Option<Record> {
+        self.read(RECORD).ok().flatten()
+    }
+
+    /// Whether authentication is enabled. `None` until the adapter has read the journal for the first time.
+    pub fn has_users(&self) -> Option<bool> {
+        // A file that cannot be read must not open the peer port.
+        self.read(HAS_USERS).unwrap_or(Some(true))
+    }
+
+    /// A directory that was emptied stays empty.
+    pub fn keep_has_users(&self, has_users: bool) -> anyhow::Result<()> {
+        if self.has_users() == Some(has_users) || !self.member.join(RECORD).exists() {
+            return Ok(());
+        }
+        self.write(HAS_USERS, &has_users)
     }
 
     /// Reads the JSON file `member/NAME`. `None` if there is no such file.

@@ -99,10 +99,8 @@ async fn keep_guard_file(member: &Member) {
 
 /// Once there are users, warns if any certificate of the peers' authority can bypass them.
 async fn warn_of_users(member: &Member) {
-    let rules = member.settings.config.peers.tls.as_ref().and_then(|tls| tls.clients.as_ref());
-    if rules.is_none_or(|rules| rules.names.is_empty() && rules.common_names.is_empty())
-        && member.adapter.has_users.subscribe().wait_for(|has_users| *has_users).await.is_ok()
-    {
+    let has_users = member.adapter.has_users.subscribe().wait_for(|has_users| *has_users).await.is_ok();
+    if has_users && !member.peers.keeps_tenants_out() {
         tracing::warn!("authentication is enabled, but peers need no login: limit them with --peer-cert-allowed-cn");
     }
 }

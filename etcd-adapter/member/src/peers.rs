@@ -3,6 +3,10 @@
 //! Admission follows etcd: with `--peer-trusted-ca-file`, a peer needs a certificate of that authority, with an allowed
 //! name, and valid for the address that it connects from. An admitted peer may do everything. Without that flag, the
 //! peer port is open.
+//!
+//! These checks admit a tenant whose certificate comes from the same authority, as Kamaji's do. So while authentication
+//! is enabled, a peer's certificate must also be valid for the host of a member or a node, unless the operator has
+//! listed the peers. That gives its holder nothing new, because this member would take it for that peer when it calls.
 
 use std::io;
 use std::net::IpAddr;
@@ -15,17 +19,19 @@ use etcd_replica::config::{self, Place, Url};
 use etcd_replica::env::OwnCluster;
 use etcd_server::front::connection::{Certificates, Stream, admitted, certificates};
 use etcd_server::front::passed;
-use journal_client::tls::{FrontTls, Identity, Reloading, log_refused};
+use journal_client::tls::{FrontTls, Identity, Reloading, is_valid_for, log_refused};
 use journal_client::transport::Io;
 use journal_client::{Connector, TcpConnector};
 use journal_server::identity::{self, NodeFile};
 use proto::JournalId;
 use rustls::ClientConfig;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, ServerName};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
-use super::directory::Directory;
+use super::directory::{Directory, Origin};
 use super::settings::Settings;
 
 /// The tags of connections in the node's queue.
@@ -46,6 +52,10 @@ pub struct Peers {
     server: Option<Arc<Certificates>>,
     client: Option<Arc<Reloading<ClientConfig, FrontTls>>>,
     checks_address: bool,
+    /// Whether the operator has listed the peers' names.
+    are_listed: bool,
+    /// `ETCD_JOURNAL_ENDPOINTS`.
+    separate_nodes: Vec<String>,
     directory: Directory,
     tcp: TcpConnector,
 }
@@ -60,7 +70,10 @@ impl Peers {
             // because kubeadm issues those of clients from the same authority.
             server.clients.iter_mut().for_each(|clients| clients.servers_only = false);
         }
+        let rules = server.as_ref().and_then(|tls| tls.clients.as_ref());
         Ok(Arc::new(Peers {
+            are_listed: rules.is_some_and(|rules| !rules.names.is_empty() || !rules.common_names.is_empty()),
+            separate_nodes: settings.journal_endpoints.clone(),
             own_url: settings.peer_url.clone(),
             server: certificates(server.as_ref())?,
             client: client.map(|tls| Reloading::new(tls, FrontTls::client_config)).transpose()?.map(Arc::new),
@@ -71,21 +84,63 @@ impl Peers {
     }
 
     /// Completes the TLS handshake of an accepted connection, if it `has_tls`. Logs why a peer is refused.
-    pub async fn admit(&self, stream: Stream, has_tls: bool) -> io::Result<Box<dyn Io>> {
+    pub async fn admit(self: &Arc<Self>, stream: Stream, has_tls: bool) -> io::Result<Box<dyn Io>> {
         if !has_tls {
             return Ok(stream.bare());
         }
         let (address, server) = (stream.address(), self.server.clone().ok_or(io::ErrorKind::Unsupported)?);
         let (io, security) = admitted(stream, Some(server), false).await?;
-        if let (Some(certificate), Some(address), true) = (security.certificate, address, self.checks_address) {
-            let checked = tokio::task::spawn_blocking(move || may_connect_from(&certificate, address.to_canonical()));
-            if !matches!(timeout(ANSWER_MAX, checked).await, Ok(Ok(true))) {
-                let error = io::Error::other("the peer's certificate is not valid for the address that it comes from");
-                log_refused(Some(address), &error);
-                return Err(error);
-            }
+        if let Some(certificate) = security.certificate {
+            let peers = self.clone();
+            let checked = tokio::task::spawn_blocking(move || peers.check(&certificate, address));
+            let checked =
+                timeout(ANSWER_MAX, checked).await.unwrap_or(Ok(Err("the peer's names cannot be looked up")))?;
+            checked.map_err(io::Error::other).inspect_err(|error| log_refused(address, error))?;
         }
         Ok(io)
+    }
+
+    /// The checks of a peer's certificate that follow the handshake. Blocks for files and DNS lookups.
+    fn check(&self, certificate: &CertificateDer<'_>, address: Option<IpAddr>) -> Result<(), &'static str> {
+        if self.checks_address && address.is_some_and(|address| !may_connect_from(certificate, address)) {
+            return Err("the peer's certificate is not valid for the address that it comes from");
+        }
+        // The node of a member that has just joined may hold data before the adapter has read that there are users.
+        let has_joined = || self.directory.record().is_some_and(|record| record.origin == Origin::Joined);
+        if !self.are_listed
+            && self.directory.has_users().unwrap_or_else(has_joined)
+            && !is_valid_for(certificate, &self.hosts())
+            && self.keeps_tenants_out()
+        {
+            return Err(
+                "authentication is enabled, and the peer's certificate is not valid for the host of a member or \
+                        a node: add the host to it, or set --peer-cert-allowed-cn",
+            );
+        }
+        Ok(())
+    }
+
+    /// Whether the peer port can tell peers from tenants. Hosts cannot, if this member's own certificate for calls
+    /// names none: the other members' certificates are then likely to be the same, and enabling authentication must not
+    /// split the cluster. Blocks for files.
+    pub fn keeps_tenants_out(&self) -> bool {
+        let Some(tls) = self.client.as_ref().map(|client| client.tls()).filter(|tls| tls.clients.is_some()) else {
+            return false;
+        };
+        let own = CertificateDer::from_pem_file(&tls.identity.cert).ok();
+        self.are_listed || own.is_none_or(|own| is_valid_for(&own, &self.hosts()))
+    }
+
+    /// The hosts of all members and nodes that this member knows. The node's own list is not enough, because a node
+    /// that was down must admit a leader that has joined meanwhile. The adapter learns of that one from the other
+    /// nodes.
+    fn hosts(&self) -> Vec<ServerName<'static>> {
+        let file = self.directory.node_file().ok().flatten();
+        let nodes = file.iter().flat_map(nodes_in).map(|node| node.address.clone());
+        let addresses = nodes.chain(self.directory.peer_tls().into_keys()).chain(self.separate_nodes.iter().cloned());
+        let first = self.directory.record().into_iter().flat_map(|record| record.peers);
+        let urls = addresses.map(|address| format!("https://{address}")).chain(first);
+        urls.filter_map(|url| config::url(&url).ok()?.host()).chain(self.own_url.host()).collect()
     }
 
     /// Connects to a peer port. Without a `protocol`, the connection reaches stock etcd, if that runs there.
@@ -245,5 +300,46 @@ mod tests {
         assert!(admits(&["10.0.0.2", "localhost"], "127.0.0.1"));
         assert!(!admits(&["10.0.0.2"], "10.0.0.1") && !admits(&["localhost"], "10.0.0.1"));
         assert!(!admits(&["*.example.org"], "127.0.0.1"));
+    }
+
+    #[test]
+    fn with_users_a_peer_must_name_a_members_host() {
+        let dir = tempfile::tempdir().unwrap();
+        let certificate = |hosts: &[&str]| {
+            let hosts: Vec<String> = hosts.iter().map(|host| (*host).to_owned()).collect();
+            rcgen::generate_simple_self_signed(hosts).unwrap()
+        };
+        let peers = |own: &[&str], flags: &str| {
+            let own = certificate(own);
+            std::fs::write(dir.path().join("crt"), own.cert.pem()).unwrap();
+            std::fs::write(dir.path().join("key"), own.signing_key.serialize_pem()).unwrap();
+            let flags = format!(
+                "--data-dir={0} --peer-cert-file={0}/crt --peer-key-file={0}/key --peer-trusted-ca-file={0}/crt \
+                 --initial-advertise-peer-urls=https://10.0.0.1:2380 {flags}",
+                dir.path().display()
+            );
+            Peers::new(&crate::settings::tests::load(flags.trim(), &[]).unwrap()).unwrap()
+        };
+        // A tenant without names, a tenant that names its own address, a first peer, and a later member.
+        let admitted = |peers: &Peers| {
+            [&[][..], &["10.0.0.9"], &["10.0.0.2"], &["10.0.0.3"]].map(|hosts| {
+                peers.check(certificate(hosts).cert.der(), hosts.first().unwrap_or(&"10.0.0.9").parse().ok()).is_ok()
+            })
+        };
+        let member = peers(&["10.0.0.1"], "");
+        assert_eq!(admitted(&member), [true; 4], "stock etcd serves");
+        let record = crate::directory::Record::new(Origin::Joined, None, vec!["https://10.0.0.2:2380".into()]);
+        member.directory.keep_record(&record).unwrap();
+        assert_eq!(admitted(&member), [false, false, true, false], "there may be users");
+        member.directory.keep_peer_tls(&["https://10.0.0.3:2380".into()]).unwrap();
+        member.directory.keep_has_users(false).unwrap();
+        assert_eq!(admitted(&member), [true; 4]);
+        member.directory.keep_has_users(true).unwrap();
+        assert_eq!(admitted(&member), [false, false, true, true]);
+
+        let listed = peers(&["10.0.0.1"], "--peer-cert-allowed-cn=a");
+        assert_eq!((admitted(&listed), listed.keeps_tenants_out()), ([true; 4], true), "the handshake checks the list");
+        let nameless = peers(&[], "");
+        assert_eq!((admitted(&nameless), nameless.keeps_tenants_out()), ([true; 4], false));
     }
 }

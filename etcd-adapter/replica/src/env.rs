@@ -30,7 +30,8 @@ pub struct Env {
     pub own_cluster: Option<OwnCluster>,
     /// The metrics of a member's other processes, by the path of their page.
     pub other_metrics: BTreeMap<&'static str, ReadMetrics>,
-    /// Gets the peer URLs of all members again and again, if the adapter has a node. It may block.
+    /// Gets the peer URLs of all members, and whether authentication is enabled, again and again, if the adapter has a
+    /// node. It may block.
     pub keep_peer_urls: Option<KeepPeerUrls>,
     /// Wraps the adapter's journal.
     pub wrap_journal: Option<WrapJournal>,
@@ -53,8 +54,8 @@ pub type OwnCluster = Arc<dyn Fn() -> Option<String> + Send + Sync>;
 /// Returns the metrics page of another process.
 pub type ReadMetrics = Arc<dyn Fn() -> BoxFuture<'static, io::Result<String>> + Send + Sync>;
 
-/// Records what a member needs to know of the others' peer URLs before it can read the journal.
-pub type KeepPeerUrls = Arc<dyn Fn(Vec<String>) + Send + Sync>;
+/// Records what a member needs to know for its connections with peers before it can read the journal.
+pub type KeepPeerUrls = Arc<dyn Fn(Vec<String>, bool) + Send + Sync>;
 
 /// Wraps a journal in another one.
 pub type WrapJournal = Arc<dyn Fn(Arc<dyn Journal>) -> Arc<dyn Journal> + Send + Sync>;

@@ -131,13 +131,14 @@ impl Nodes {
             let of = |member: &Member| (member.node, member.learner, member.peer_urls.first().cloned());
             let members: Vec<_> =
                 view.with_state(|state| state.members().filter(|member| member.node.is_some()).map(of).collect());
-            (members, self.missing_vote.lock().as_ref().map(|missing| missing.trouble))
+            (members, view.has_auth(), self.missing_vote.lock().as_ref().map(|missing| missing.trouble))
         };
         loop {
             let (seen, members) = (look(), members_of(view));
             if let Some(keep) = env.keep_peer_urls.clone() {
                 let urls = members.iter().flat_map(|member| member.peer_urls.clone()).collect();
-                env.drive.run(move || keep(urls)).await;
+                let has_users = view.has_auth();
+                env.drive.run(move || keep(urls, has_users)).await;
             }
             if let Some(member) = members.iter().find(|member| member.node == Some(own.id)) {
                 let roster = match self.roster().await {
