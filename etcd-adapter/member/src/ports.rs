@@ -33,8 +33,8 @@ use super::settings::Settings;
 const FIRST_BYTES_MAX: Duration = Duration::from_secs(5);
 /// The most bytes that are peeked at: one TLS record, which holds the ClientHello.
 const PEEK_BYTES: usize = 5 + (16 << 10);
-/// Pause before the next peek at an incomplete ClientHello. Waiting for readability would not work, because peeked bytes
-/// stay readable.
+/// The first pause before the next peek at an incomplete ClientHello. It doubles each time (backoff), so that a stalled
+/// connection costs only ten peeks. Waiting for readability would not work, because peeked bytes stay readable.
 const PEEK_AGAIN: Duration = Duration::from_millis(5);
 /// Connections that may wait for stock etcd.
 const WAITING_MAX: usize = 64;
@@ -137,7 +137,8 @@ impl Ports {
         let adapter_serves = *self.adapter_serves.borrow();
         let queue = match (protocol, etcd) {
             (Protocol::Etcd, Some(etcd)) => {
-                let admitted = self.peers.admit(stream, has_tls).await?;
+                // The handshake counts as unrouted, or it could take the file descriptors that health checks need.
+                let admitted = self.unrouted.run(stream.address(), self.peers.admit(stream, has_tls)).await??;
                 return etcd.try_send(admitted).map_err(|_| io::Error::other("stock etcd accepts no more"));
             }
             (Protocol::Node, _) => Some(&self.to_node),
@@ -180,7 +181,7 @@ fn descriptor(stream: &Stream) -> io::Result<BorrowedFd<'_>> {
 
 /// Finds the protocol of a connection, and whether it uses TLS, without consuming a byte.
 async fn peek(stream: &mut Stream) -> io::Result<(Protocol, bool)> {
-    let mut bytes = vec![0; PEEK_BYTES];
+    let (mut bytes, mut pause) = (vec![0; PEEK_BYTES], PEEK_AGAIN);
     loop {
         let mut peek = |socket: BorrowedFd<'_>| io::Result::Ok(recv(socket, &mut bytes[..], RecvFlags::PEEK)?.0);
         let length = match stream {
@@ -194,7 +195,8 @@ async fn peek(stream: &mut Stream) -> io::Result<(Protocol, bool)> {
         if let Some(protocol) = protocol_of(&bytes[..length]) {
             return Ok((protocol, bytes[0] == TLS_FIRST_BYTE));
         }
-        sleep(PEEK_AGAIN).await;
+        sleep(pause).await;
+        pause *= 2;
     }
 }
 
@@ -254,5 +256,21 @@ mod tests {
             assert_eq!(protocol_of(&first), Some(protocol));
             assert!((0..first.len()).all(|length| protocol_of(&first[..length]).is_none()));
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stalled_handshake_is_peeked_at_rarely() {
+        let (ours, theirs) = tokio::net::UnixStream::pair().unwrap();
+        theirs.writable().await.unwrap();
+        theirs.try_write(&client_hello(None)[..20]).unwrap();
+        ours.readable().await.unwrap();
+        let (mut stream, mut polls) = (Stream::Unix(ours), 0);
+        let mut peeking = std::pin::pin!(peek(&mut stream));
+        let counted = std::future::poll_fn(|cx| {
+            polls += 1;
+            peeking.as_mut().poll(cx)
+        });
+        timeout(FIRST_BYTES_MAX, counted).await.unwrap_err();
+        assert!((5..20).contains(&polls), "{polls}");
     }
 }

@@ -10,6 +10,7 @@ use hyper::body::Bytes;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
+use journal_client::tls::Handshakes;
 use journal_service::metrics::{Page, Process};
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
@@ -80,15 +81,20 @@ impl Metrics {
     }
 }
 
+/// Limit on the connections of the metrics listener, because the archive needs file descriptors, too. At the limit an
+/// old connection is evicted, so that idle ones keep no scrape out.
+const CONNECTIONS_MAX: usize = 64;
+
 /// Serves `/metrics` until the process ends.
 pub async fn serve(listener: TcpListener, metrics: Arc<Metrics>) {
+    let limit = Arc::new(Handshakes::new(CONNECTIONS_MAX));
     loop {
-        let Ok((stream, _)) = listener.accept().await else {
+        let Ok((stream, address)) = listener.accept().await else {
             // `accept` can fail temporarily, for example when too many files are open.
             tokio::time::sleep(Duration::from_millis(100)).await;
             continue;
         };
-        let metrics = metrics.clone();
+        let (metrics, limit) = (metrics.clone(), limit.clone());
         let answer = service_fn(move |request: Request<hyper::body::Incoming>| {
             let is_known = request.uri().path() == "/metrics";
             let mut response =
@@ -98,7 +104,8 @@ pub async fn serve(listener: TcpListener, metrics: Arc<Metrics>) {
             }
             async { Ok::<_, Infallible>(response) }
         });
-        tokio::spawn(hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), answer));
+        let served = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), answer);
+        tokio::spawn(async move { limit.run(Some(address.ip()), served).await });
     }
 }
 

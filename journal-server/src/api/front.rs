@@ -45,6 +45,8 @@ const FIRST_BYTES_BUFFER: usize = 24;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Limit on the TLS handshakes under way. Each uses a file descriptor.
 pub const HANDSHAKES_MAX: usize = 4096;
+/// Limit on the connections of the metrics listener. It is below the limit of one client, so that none is refused.
+const PROBES_MAX: usize = 512;
 /// Limit on concurrent calls (HTTP/2 streams) on one connection of a client.
 const CLIENT_STREAMS: u32 = 256;
 /// The same limit for a connection of another node. It is higher, because a node has a stream for each journal.
@@ -79,6 +81,9 @@ impl Front {
     ) {
         let graceful = GracefulShutdown::new();
         let close_connections = fatal_error.token().child_token();
+        // Any program may connect to the metrics listener. At its limit, it evicts an old connection, because refusing
+        // the new one would let idle connections fail the liveness probe.
+        let probes = self.routes.is_none().then(|| Arc::new(Handshakes::new(PROBES_MAX)));
         loop {
             let accepted = tokio::select! {
                 biased;
@@ -90,8 +95,14 @@ impl Front {
                 Ok((io, address)) => {
                     metrics::journal_connections_total.series([]).increment(1);
                     let (front, watcher) = (self.clone(), graceful.watcher());
-                    let close_connections = close_connections.clone();
-                    let served = fatal::contained(async move { front.serve(io, address.ip(), watcher).await });
+                    let (close_connections, probes) = (close_connections.clone(), probes.clone());
+                    let served = fatal::contained(async move {
+                        let served = front.serve(io, address.ip(), watcher);
+                        let Some(probes) = probes else { return served.await };
+                        if probes.run(Some(address.ip()), served).await.is_err() {
+                            refuse("the metrics listener has too many connections");
+                        }
+                    });
                     tasks.spawn(async move { close_connections.run_until_cancelled(served).await });
                 }
                 Err(error) => {

@@ -19,8 +19,11 @@ use tokio::task::JoinSet;
 use super::handle::Handle;
 use crate::context::Member;
 
-/// Limit on the connections of one listener. The oldest is evicted, so that idle sockets keep no health check out.
+/// Limit on the connections of one listener. The oldest of the address that has most is evicted, so that idle sockets
+/// keep no health check out.
 const CONNECTIONS_MAX: usize = 64;
+/// Limit on the requests under way on one HTTP/2 connection. Each uses a file descriptor, for its call to stock etcd.
+const STREAMS_MAX: u32 = 2;
 
 /// Serves the pages until it is dropped. Drop it before an adapter starts, which accepts on the same listeners.
 pub struct Pages {
@@ -54,17 +57,19 @@ async fn listen(listener: Arc<ClientListener>, tls: Option<Arc<Certificates>>, s
     loop {
         let stream = listener.next().await;
         while connections.try_join_next().is_some() {}
-        let (tls, shown, limit) = (tls.clone(), shown.clone(), limit.clone());
+        let (tls, shown, limit, address) = (tls.clone(), shown.clone(), limit.clone(), stream.address());
         let serve = async move {
             let Ok((io, _)) = admitted(stream, tls, false).await else { return };
             let service = service_fn(move |request: http::Request<hyper::body::Incoming>| {
                 let (shown, uri) = (shown.clone(), request.uri().clone());
                 async move { Ok::<_, Infallible>(shown.page(&uri).await.map(Full::new)) }
             });
+            let mut builder = auto::Builder::new(TokioExecutor::new());
+            builder.http2().max_concurrent_streams(STREAMS_MAX);
             // An error means that the client has left.
-            let _ = auto::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(io), service).await;
+            let _ = builder.serve_connection(TokioIo::new(io), service).await;
         };
-        connections.spawn(async move { limit.run(None, serve).await });
+        connections.spawn(async move { limit.run(address, serve).await });
     }
 }
 
