@@ -4,7 +4,7 @@
 //! they are served at that address, too. The pages show nothing about entries and change nothing.
 
 use bytes::Bytes;
-use http::{HeaderValue, Method, Request, Response, StatusCode, header};
+use http::{HeaderValue, Method, Request, Response, StatusCode, Version, header};
 use http_body_util::Full;
 use metrics_exporter_prometheus::PrometheusHandle;
 use serde::Serialize;
@@ -33,10 +33,11 @@ pub struct Pages {
     pub rules: Rules,
 }
 
-/// Whether the request is a gRPC call, to be answered by a service.
+/// Whether the request is a gRPC call, to be answered by a service. HTTP/1.1 does not count, because a browser speaks
+/// it in plaintext: by DNS rebinding, any web page could then call a node without TLS.
 pub fn is_grpc<B>(request: &Request<B>) -> bool {
     let kind = request.headers().get(header::CONTENT_TYPE);
-    kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+    request.version() == Version::HTTP_2 && kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
 }
 
 #[derive(Serialize)]
