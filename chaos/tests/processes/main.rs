@@ -12,6 +12,7 @@ mod last_copy;
 mod lost_for_good;
 mod member;
 mod metrics_page;
+mod open_ports;
 mod private_files;
 mod restores;
 mod two_writers;

@@ -139,7 +139,10 @@ async fn ask(client: &Client<'_>, cluster: u64, member: &Member, given: &[Capaci
     }
     let mut why = "it advertises no client URL".to_owned();
     for url in &member.client_ur_ls {
-        why = match client.capacity(url.trim_end_matches('/')).await {
+        // An address without a scheme gets TLS if there is a --cacert. So no member list can make this program send
+        // root's token in plain text.
+        let address = url.strip_prefix("http://").unwrap_or(url).trim_end_matches('/');
+        why = match client.capacity(address).await {
             Ok(adapter) if is_member(&adapter) => return Ok(adapter),
             Ok(adapter) => format!("{url} leads to {}", adapter.name),
             Err(error) => format!("{url}: {error:#}"),
