@@ -119,16 +119,19 @@ rollOut:
   # The comparison writes a key below /etcd-adapter/canary/. With Auth, name a Secret whose key `user` is NAME:PASSWORD.
   loginSecret: ""
 
-# Only pods of the release reach the nodes and the adapters' peer ports.
+# Only pods of the release reach the nodes, the adapters' peer ports and the metrics ports. The kubelet's probes pass.
 networkPolicy:
   enabled: true
-  # Who may reach port 2379, and who the metrics ports, as the `from` of a NetworkPolicy. Empty: all.
+  # Who may reach port 2379, as the `from` of a NetworkPolicy. Empty: all.
   clients: []
+  # Who else may reach the metrics ports, which ask for no certificate. For a Prometheus in the namespace `monitoring`:
+  #   monitoring: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}}]
   monitoring: []
 
 monitoring:
   # A PodMonitor and a PrometheusRule, for the Prometheus Operator. The rules expect one release in each Prometheus. The
   # adapters for events are scraped as the job etcd-adapter-events, so that they cannot hide an outage of the others.
+  # Also set networkPolicy.monitoring.
   prometheus: false
   # Labels by which your Prometheus selects the two objects.
   labels: {}

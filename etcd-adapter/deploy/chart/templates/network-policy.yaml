@@ -18,9 +18,11 @@ spec:
       {{- with .clients }}
       from: {{ toJson . }}
       {{- end }}
+    {{- if .monitoring }}
     - ports: [{port: 7401}, {port: 2381}, {port: 2384}]
-      {{- with .monitoring }}
-      from: {{ toJson . }}
-      {{- end }}
+      from: {{ toJson .monitoring }}
+    {{- else if $.Values.monitoring.prometheus }}
+    {{- fail "Prometheus could not reach the metrics ports: name its pods in networkPolicy.monitoring" }}
+    {{- end }}
 {{- end }}
 {{- end }}
