@@ -5,4 +5,5 @@
 #![allow(clippy::unwrap_used)]
 
 mod members;
+mod ports;
 mod separate;

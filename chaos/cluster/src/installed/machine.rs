@@ -82,6 +82,12 @@ impl Machine {
         std::fs::copy(file, self.path(path)).map(drop).with_context(|| format!("cannot copy to {path}"))
     }
 
+    /// Moves this thread into the machine's network, until the site is dropped. Its connections then come from the
+    /// machine, and its listeners are the machine's. No further machine can be booted.
+    pub fn enter(&self) -> anyhow::Result<()> {
+        Ok(super::enter_network(Some(&std::fs::File::open(format!("/proc/{}/ns/net", self.0.pid))?))?)
+    }
+
     /// A new shell of root.
     pub fn shell(&self) -> Shell {
         Shell { machine: self.clone(), setup: String::new(), replacements: Vec::new() }
@@ -123,6 +129,10 @@ pub struct Shell {
 }
 
 impl Shell {
+    pub fn machine(&self) -> &Machine {
+        &self.machine
+    }
+
     /// A shell that runs `setup`, such as a page's `export`, before each script.
     #[must_use]
     pub fn after(&self, setup: &str) -> Shell {

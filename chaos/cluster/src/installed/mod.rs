@@ -60,6 +60,8 @@ pub struct Site {
     machines: RefCell<Vec<Machine>>,
     /// The network namespace that the thread came from.
     outside: File,
+    /// The site's own network namespace, which must last even if the thread enters a machine's.
+    _inside: File,
     dir: TempDir,
     _stays_on_its_thread: PhantomData<*const ()>,
 }
@@ -81,7 +83,8 @@ impl Site {
         std::fs::create_dir(dir.path().join("mnt"))?;
         let outside = File::open("/proc/thread-self/ns/net")?;
         enter_network(None)?;
-        let site = Site { machines: RefCell::default(), outside, dir, _stays_on_its_thread: PhantomData };
+        let _inside = File::open("/proc/thread-self/ns/net")?;
+        let site = Site { machines: RefCell::default(), outside, _inside, dir, _stays_on_its_thread: PhantomData };
         ip("ip link set lo up; ip link add name bridge0 up type bridge; ip address add 10.0.0.254/16 dev bridge0")?;
         Ok(site)
     }

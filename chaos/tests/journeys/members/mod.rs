@@ -1,6 +1,7 @@
 //! The journey of members: the program `etcd` takes over a kubeadm cluster's etcd, and gives it back.
 
 mod control_plane;
+mod ports;
 
 use control_plane::{ControlPlane, Programs, page};
 use local_cluster::Written;

@@ -8,6 +8,7 @@
 mod backup;
 mod install;
 mod lost_majority;
+mod ports;
 mod replace;
 mod upgrade;
 

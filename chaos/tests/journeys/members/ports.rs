@@ -1,0 +1,47 @@
+//! The table of SECURITY.md, for members.
+
+use local_cluster::installed::Site;
+
+use super::{ControlPlane, Journey, Programs};
+use crate::ports::{Caller, Shape, for_each};
+
+#[tokio::test]
+async fn each_port_admits_what_security_md_says() {
+    let Some(programs) = Programs::install() else { return };
+    let Some(site) = Site::new() else { return };
+    let journey = Journey::begin(ControlPlane::start(&site, &programs).await).await;
+    journey.install().await;
+    let operator = journey.operator.after("export ETCDCTL_DIAL_TIMEOUT=60s ETCDCTL_COMMAND_TIMEOUT=60s");
+    let peer = "/etc/kubernetes/pki/etcd/peer";
+    let mut shape = Shape {
+        name: "members",
+        operator: operator.clone(),
+        authorities: &["/etc/kubernetes/pki/etcd/ca"],
+        certificates: vec![
+            ("API server", "/etc/kubernetes/pki/apiserver-etcd-client"),
+            ("adapter", "/etc/kubernetes/pki/etcd/server"),
+            ("archiver", peer),
+            ("node", peer),
+            ("administrator", peer),
+            ("administrator", "/etc/kubernetes/pki/etcd/healthcheck-client"),
+        ],
+        store: "/var/lib/etcd/member/adapter",
+    };
+    shape.enable_users("kube-apiserver-etcd-client kube-etcd-healthcheck-client").await;
+    operator.run("etcd journal create events --policy free").await.unwrap();
+    operator.until("grep true /var/lib/etcd/member/has-users").await.unwrap();
+
+    let tool = |port, command| Caller(port, operator.clone(), for_each(command));
+    let more_urls = r#"id=$(etcdctl member list | grep ', cp3, ' | cut -d, -f1)
+        etcdctl member update $id --peer-urls "https://10.0.0.13:2380,https://${FALSE//,/,https://}""#;
+    let callers = vec![
+        tool(2380, "etcd journal --journal-endpoints $ONE status"),
+        // The leader calls the new node.
+        tool(2380, "etcd journal members add $ONE"),
+        tool(2379, "etcd partitions --endpoints $ONE"),
+        tool(2379, "etcd hash --endpoints $ONE"),
+        // The other members look for a standby adapter at each peer URL.
+        Caller(2380, operator.clone(), more_urls.into()),
+    ];
+    shape.walk(&[&operator], callers).await;
+}
