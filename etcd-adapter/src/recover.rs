@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use async_trait::async_trait;
+use etcd_member::place;
 use etcd_recovery::archive::store::Archive;
 use etcd_recovery::metrics::now_ms;
-use etcd_recovery::recover::{self, Event, Fenced, Given, Mode, Outcome, Recoverer, Report, Site};
+use etcd_recovery::recover::{self, Event, Fenced, Given, Mode, Outcome, Recoverer, Site};
 use etcd_recovery::restore::env;
 use etcd_recovery::transfer::{unless_stopped, until_stopped};
 use etcd_recovery::work::WorkDir;
@@ -42,6 +43,9 @@ Prints every copy with its end, one plan, and what that plan loses. Only --yes c
 nodes in the place of lost ones, and leave all else running. On a machine with the package, the addresses come from \
 /etc/default/journal. Nothing is deleted, and an interrupted recovery can be run again.
 
+On members of the program `etcd` without a majority, it changes nothing, and prints the steps. It finds the members in \
+the data directory ETCD_DATA_DIR, or else /var/lib/etcd.
+
 Exit codes: 0, the cluster works; 3, the plan needs --yes; 1, the plan is blocked or has failed; 2, wrong usage.
 
 Examples:
@@ -50,7 +54,8 @@ Examples:
   etcd-adapter recover --continue cp1 --yes --journal-endpoints 10.0.0.1:7400"
 )]
 pub struct Args {
-    /// More copies: an archive, which also gets the report; a snapshot; or the data directory of a stopped node or adapter
+    /// More copies: an archive, which also gets the report; a snapshot; or the data directory of a stopped node,
+    /// adapter or member
     #[arg(value_name = "PLACE")]
     places: Vec<String>,
     /// Carry out the plan
@@ -112,11 +117,16 @@ impl std::fmt::Display for Planned {
 impl std::error::Error for Planned {}
 
 pub async fn run(Args { places, yes, gone, continues, flags, work, journal }: Args) -> anyhow::Result<()> {
-    let installed = variables(INSTALLED.iter().filter_map(|file| std::fs::read_to_string(file).ok()));
+    let mut installed = variables(INSTALLED.iter().filter_map(|file| std::fs::read_to_string(file).ok()));
+    let places: Vec<String> = places.into_iter().flat_map(place::parts).collect();
+    if let Some(nodes) = place::nodes(&places) {
+        installed.entry("JOURNAL_ENDPOINTS".into()).or_insert(nodes);
+    }
     let is_inherited = |name: &String| name == "JOURNAL_ENDPOINTS" || name == "JOURNAL";
     let journal = journal.journal_or(installed.clone().into_iter().filter(|(name, _)| is_inherited(name)).collect())?;
     let recoverer = flags.recoverer(&journal, work.clone(), false)?;
     let mut recoverer = Recoverer { gone, continues, hints: hints(&installed), ..recoverer };
+    recoverer.hints.extend(journal.endpoints.iter().filter_map(|node| place::client_address(node)));
     let mut work_dirs = Vec::new();
     for place in &places {
         let opened = unless_stopped(open(place, &mut recoverer, &work)).await;
@@ -132,15 +142,9 @@ pub async fn run(Args { places, yes, gone, continues, flags, work, journal }: Ar
             }
         }
         Outcome::Planned => bail!(Planned),
-        Outcome::Members(report) => return hand_over(&report),
+        Outcome::Members(_) => bail!("nothing was changed: on members, take these steps yourself (lost-majority.md)"),
     }
     Ok(())
-}
-
-/// Says what to do on members of the program `etcd` that have no majority.
-fn hand_over(report: &Report) -> anyhow::Result<()> {
-    println!("Plan: The member with {} continues alone, with --force-new-cluster.\n{}", report.source, report.loss());
-    bail!("nothing was changed, because only you change the member list: see lost-majority.md")
 }
 
 /// Adds a PLACE to the copies. Returns the directory that holds its temporary copy, if it needs one.

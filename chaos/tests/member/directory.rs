@@ -191,6 +191,6 @@ async fn force_new_cluster_keeps_what_only_the_store_holds() {
 
     member.set_flag("force-new-cluster", "true");
     member.replace(Program::Ours).await.unwrap();
-    assert!(member.log_text().contains("the store is further than the node"));
+    assert!(member.log_text().contains("/member/adapter, up to position"));
     written.check(member).await.unwrap();
 }

@@ -12,6 +12,7 @@ mod health;
 mod installers;
 mod new;
 mod operator;
+mod recover;
 mod stock;
 mod switch;
 mod takeover;

@@ -103,20 +103,25 @@ async fn run_process(
     wait_or_stop("archiver", process, stops).await
 }
 
-/// The work of the archiver's process, until `stop`.
-pub async fn work(settings: Settings, endpoints: Vec<String>, mut stop: Signal) -> anyhow::Result<()> {
-    let ((own, _), (scrapes, _)) = (passed::receive(io::stdin())?, passed::receive(io::stdin())?);
+pub fn open_archive(settings: &Settings) -> anyhow::Result<Archive> {
     let place = settings.archive.as_deref().context("ETCD_ARCHIVE is not set")?;
     // In a container without a volume there, a new directory would take the archive, and vanish with the container.
     ensure!(
         place.contains("://") || Path::new(place).is_dir(),
         "ETCD_ARCHIVE: {place} is no directory: create it, and in a pod, mount a volume there"
     );
+    Archive::open(place)
+}
+
+/// The work of the archiver's process, until `stop`.
+pub async fn work(settings: Settings, endpoints: Vec<String>, mut stop: Signal) -> anyhow::Result<()> {
+    let ((own, _), (scrapes, _)) = (passed::receive(io::stdin())?, passed::receive(io::stdin())?);
+    let archive = open_archive(&settings)?;
     let Source::Cluster(journal) = &settings.config.source else { anyhow::bail!("a member has no ephemeral journal") };
     let (peers, directory) = (Peers::new(&settings)?, Directory::of(&settings));
     let nodes = Nodes { peers, own, address: settings.address.clone(), directory };
     let cluster = Cluster::new(endpoints, Arc::new(nodes), Default::default())?;
-    let copier = Copier::in_cluster(cluster, own_cluster(&settings), journal.name.clone(), Archive::open(place)?);
+    let copier = Copier::in_cluster(cluster, own_cluster(&settings), journal.name.clone(), archive);
     let copier = Copier { every: settings.archive_every, keep: settings.archive_keep, ..copier };
     tokio::spawn(serve_metrics(passed::Receiver::new(scrapes)?, copier.metrics.clone()));
 

@@ -1,31 +1,45 @@
 //! `--force-new-cluster`: after the loss of a majority, one member continues alone.
 //!
-//! The member sets its node's directory aside, forms a new cluster of one node, and salvages the journal into it. That
-//! is a restore, so the adapter raises the revision and drops the other members. Nothing is deleted: the old directory
-//! stays. If the adapter's store holds more than the node did, the store is restored instead. The record names the old
-//! directory before anything moves, so an interrupted start is finished by the next one.
+//! The member sets its node's directory aside, and forms a new cluster of one node. [`etcd_recovery::recover`] fills
+//! the journal from the furthest of the member's copies: the old log, the adapter's store, and its archive. That is a
+//! restore, so the adapter raises the revision and drops the other members. Nothing is deleted: the old directory
+//! stays. The record names the old directory before anything moves, so an interrupted start is finished by the next
+//! one.
 //!
 //! The flag counts once, also if it is refused. It counts again only after a start without it, so a flag that is left
 //! in place cannot take a member out of its cluster later.
 
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use etcd_recovery::transfer::{Content, Destination};
-use etcd_replica::boot::read_stopped;
+use async_trait::async_trait;
+use etcd_recovery::archive::moment::Moment;
+use etcd_recovery::archive::store::Archive;
+use etcd_recovery::recover::{Event, Fenced, Given, Mode, Recoverer, Site, Work};
+use etcd_recovery::restore::{choose, env};
+use etcd_recovery::transfer::remote::Dialer;
+use etcd_recovery::work::WorkDir;
 use futures::future::join_all;
-use journal_client::{Cluster, FillingKind, ReadJournal};
+use journal_client::ReadJournal;
 use journal_log::disk::real::RealFs;
+use journal_server::api::stopped_journal;
 use journal_server::identity::NodeFile;
-use journal_server::salvage::salvage;
 use journal_service::env::WallClock;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
 
+use super::archiver::open_archive;
 use super::begin::{lost_data, wait_for_cluster};
 use super::context::Member;
 use super::directory::{NodePlan, Origin, Record, State, free_name, rename};
 use super::peers::nodes_in;
 
 const KEPT: &str = "journal-before-force";
+/// Limit on the time to list the archive. It is far below the four minutes of kubeadm's startup probe.
+const ARCHIVE_MAX: Duration = Duration::from_secs(30);
 
 /// Acts on the flag at the start of the process: records that a new cluster must be formed, or refuses.
 pub async fn decide(member: &Member) -> anyhow::Result<()> {
@@ -89,37 +103,91 @@ pub async fn finish(member: &Member, record: Record, kept: &str) -> anyhow::Resu
     }
     tracing::warn!(kept = %old.display(), "forcing a new cluster: writes that only other members hold are lost");
     node.start(record.node.as_ref().context("the record of a forced member names no node")?)?;
-    let salvaged = async {
-        let (cluster, names) = (wait_for_cluster(member).await?, [member.journal_name()?]);
-        let report = &mut |line: String| tracing::info!("forcing a new cluster: {line}");
-        salvage(Arc::new(RealFs), &old, &cluster, &names, true, WallClock::default().now_ms(), report).await?;
-        prefer_store(member, cluster).await
-    };
     tokio::select! {
         biased;
         error = node.failed() => return Err(error),
-        salvaged = salvaged => salvaged.with_context(|| {
-            format!("--force-new-cluster cannot copy {}: start again, or see lost-majority.md", old.display())
-        })?,
+        filled = fill(member, &old) => filled.context("--force-new-cluster is not finished: start again")?,
     }
     directory.keep_record(&Record { origin: Origin::Joined, ..record })
 }
 
-/// Replaces the salvaged journal if the store is further. That happens if the member's node has lagged or was down,
-/// because the adapter acknowledges what any majority holds.
-async fn prefer_store(member: &Member, cluster: Cluster) -> anyhow::Result<()> {
-    // The adapter deals with a store that is missing or unreadable, and keeps one that holds more than its journal.
-    let Ok((identity, store, state)) = read_stopped(&member.settings.config.data_dir) else { return Ok(()) };
-    let name = member.journal_name()?;
-    let salvaged = cluster.journal(&name).await?;
-    let (description, tail) = (salvaged.describe().await?, salvaged.check_tail().await?.tail);
-    let is_of_journal = description.filled_from.is_some_and(|from| from.key == identity.key);
-    let is_disputed = store.origin()?.is_some_and(|origin| origin.dispute.is_some());
-    if is_of_journal && !is_disputed && state.applied() > tail {
-        tracing::info!("forcing a new cluster: the store is further than the node, and is restored instead");
-        let destination = Destination::new(cluster, name, FillingKind::Replacement);
-        let mut content = Content::of_store(identity, store, state);
-        destination.publish(&mut content, WallClock::default().now_ms(), &mut |_, _| ()).await?;
+/// Publishes the furthest copy in the new cluster. `old` is the old node's directory.
+async fn fill(member: &Member, old: &Path) -> anyhow::Result<()> {
+    let (cluster, name) = (wait_for_cluster(member).await?, member.journal_name()?);
+    // An earlier start has published the journal, and was killed before it could write the record.
+    if cluster.admin().list().await?.iter().any(|journal| journal.name == name.as_str()) {
+        return Ok(());
     }
+    let (mut given, mut continues) = (Vec::new(), None);
+    if old.join("node").exists() {
+        let (dir, name, path) = (old.to_owned(), name.clone(), old.display().to_string());
+        let log = spawn_blocking(move || stopped_journal(Arc::new(RealFs), &dir, &name, true)).await?;
+        let advice = "repair it (damage.md), or move all that it holds elsewhere to continue from the store alone";
+        given.push(Given::log(&path, log.with_context(|| format!("cannot read {path}: {advice}"))?));
+        continues = Some(path);
+    }
+    let (config, store_dir) = (&member.settings.config, member.settings.config.data_dir.clone());
+    match spawn_blocking(move || Given::stopped_adapter(&store_dir)).await? {
+        Ok(store) => {
+            given.push(store.of_adapter(&config.name));
+            // The operator has chosen this member. So after a fork, the history that it has served continues.
+            continues = Some(config.data_dir.display().to_string());
+        }
+        // The adapter keeps a damaged store if it may hold more than the new journal.
+        Err(error) => tracing::warn!("forcing a new cluster without the store: {error:#}"),
+    }
+    let archive = own_archive(member, &given).await.unwrap_or_else(|error| {
+        tracing::warn!("forcing a new cluster without the archive: {error:#}");
+        None
+    });
+    // No adapter is asked in this mode.
+    let dialer = Dialer { connector: member.peers.clone(), user: None };
+    let recoverer = Recoverer::new(cluster, name, dialer, Rc::new(Forcing(member.directory.member.clone())));
+    Recoverer { given, continues, archive, ..recoverer }.run(Mode::Force).await?;
     Ok(())
+}
+
+/// The member's archive, if it has one. Fails unless it ends in the member's own journal, because a later one may come
+/// from a member that was once forced by mistake, and then lacks all writes since.
+async fn own_archive(member: &Member, given: &[Given]) -> anyhow::Result<Option<Archive>> {
+    if member.settings.archive.is_none() {
+        return Ok(None);
+    }
+    let (archive, name) = (open_archive(&member.settings)?, member.journal_name()?);
+    let latest = timeout(ARCHIVE_MAX, choose(&archive, Some(name.as_str()), Moment::Newest));
+    let latest = latest.await.context("no answer")??.0.identity();
+    ensure!(given.iter().any(|copy| copy.journal() == latest), "its latest journal is not this member's");
+    Ok(Some(archive))
+}
+
+/// The member as the site of a recovery. The temporary copy of the data goes below this directory, because a pod has no
+/// other volume.
+struct Forcing(PathBuf);
+
+#[async_trait(?Send)]
+impl Site for Forcing {
+    /// With the flag, the operator has given up all other members.
+    async fn fence(&self, _: Fenced, _: &str, _: &str) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn work(&self) -> anyhow::Result<Work> {
+        let dir = WorkDir::below(&self.0).with_context(|| format!("cannot write to {}", self.0.display()))?;
+        Ok(Work { env: env(dir.path()), file: Box::new(tempfile::tempfile_in(dir.path())?), guard: Box::new(dir) })
+    }
+
+    fn now_ms(&self) -> u64 {
+        WallClock::default().now_ms()
+    }
+
+    fn on_event(&self, event: Event<'_>) {
+        let text = match event {
+            Event::Step(step) => step.to_owned(),
+            Event::Blocked(blocked) => blocked.to_string(),
+            Event::Report(report) => report.to_string(),
+            // The report has both.
+            Event::Copies(_) | Event::Plan(_) => return,
+        };
+        text.lines().for_each(|line| tracing::warn!("forcing a new cluster: {line}"));
+    }
 }

@@ -18,6 +18,7 @@ mod journal;
 mod metrics;
 mod own_url;
 mod peers;
+pub mod place;
 mod ports;
 mod settings;
 mod stock;

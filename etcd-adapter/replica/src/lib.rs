@@ -160,6 +160,7 @@ impl Replica {
             disagrees: is_disputed || doubtful && disagrees.is_some(),
             fork: self.record.contradiction(),
             known,
+            members: self.view.with_state(summary::member_names),
             time_ms,
         })
     }

@@ -33,6 +33,8 @@ pub struct Summary {
     pub fork: Option<String>,
     /// See [`known_adapters`].
     pub known: BTreeMap<String, String>,
+    /// See [`member_names`].
+    pub members: BTreeMap<String, String>,
     /// See [`reported_ms`].
     pub time_ms: u64,
 }
@@ -48,6 +50,12 @@ impl Summary {
 pub fn known_adapters(state: &State) -> BTreeMap<String, String> {
     let named = state.members().filter(|member| !member.name.is_empty());
     named.map(|it| (it.name.clone(), it.client_urls.first().map_or("", |url| address_of(url)).to_owned())).collect()
+}
+
+/// The names of the members of the program `etcd`, by the addresses of their nodes.
+pub fn member_names(state: &State) -> BTreeMap<String, String> {
+    let named = state.members().filter(|member| member.node.is_some() && !member.name.is_empty());
+    named.filter_map(|member| Some((member.address()?.to_owned(), member.name.clone()))).collect()
 }
 
 /// The time of a state in milliseconds since 1970: that of its last status report, or 0. Each adapter reports at least

@@ -8,9 +8,9 @@ use etcd_replica::env::DataDirectory;
 use etcd_replica::failover::served;
 use etcd_replica::record::Record;
 use etcd_replica::store::Store;
-use etcd_replica::summary::{Summary, known_adapters, reported_ms};
+use etcd_replica::summary::{Summary, known_adapters, member_names, reported_ms};
 use etcd_state::mvcc::State;
-use journal_client::RetiredJournal;
+use journal_client::{JournalIdentity, RetiredJournal};
 use proto::Position;
 
 use super::survey::Place;
@@ -24,7 +24,7 @@ pub struct Given {
 
 pub(super) enum Held {
     Log(Box<RetiredJournal>),
-    /// The summary names no adapter.
+    /// The summary names no adapter, except after [`Given::of_adapter`].
     State(Box<(Summary, Content)>),
 }
 
@@ -60,6 +60,23 @@ impl Given {
         Given::state(path, summary, Content::of_store(record.identity, store, state))
     }
 
+    /// Says that this store is the present one of the adapter `name`, and no older copy. That adapter counts as heard.
+    #[must_use]
+    pub fn of_adapter(mut self, name: &str) -> Given {
+        if let Held::State(state) = &mut self.held {
+            name.clone_into(&mut state.0.name);
+        }
+        self
+    }
+
+    /// The journal that this is a copy of.
+    pub fn journal(&self) -> JournalIdentity {
+        match &self.held {
+            Held::Log(log) => log.description().identity(),
+            Held::State(state) => state.0.journal(),
+        }
+    }
+
     /// A snapshot that an adapter has made. It has no state hash, because it lacks the producers.
     pub fn snapshot(path: &str, content: Content) -> anyhow::Result<Given> {
         Given::state(path, Summary::default(), content)
@@ -75,6 +92,7 @@ impl Given {
             generation: journal.generation,
             applied: position.0,
             known: known_adapters(content.state()),
+            members: member_names(content.state()),
             time_ms: reported_ms(content.state()),
             ..summary
         };

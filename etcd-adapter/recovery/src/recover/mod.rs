@@ -19,6 +19,7 @@
 
 mod ask;
 mod given;
+mod members;
 mod plan;
 mod read;
 mod report;

@@ -16,6 +16,7 @@ use std::time::Duration;
 use journal_client::{JournalIdentity, NamedNode};
 use proto::Position;
 
+use super::members;
 use super::survey::{Known, Place, Survey};
 use crate::blocked::{Blocked, Cause};
 use crate::transfer::remote::Unheard;
@@ -113,6 +114,7 @@ pub fn plan(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Plan>, Bl
         let formed = formed.ok_or_else(|| Cause::Failed.because("the new cluster has not formed yet"))?;
         (false, Vec::new(), fill(survey, orders, formed)?)
     } else if survey.has_members() && orders.mode != Mode::Watch {
+        members::check_evidence(survey, &old)?;
         (false, Vec::new(), Step::HandOver)
     } else {
         let (lost, step) = give_up(survey, orders, &old, is_serving)?;

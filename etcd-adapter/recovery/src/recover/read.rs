@@ -147,6 +147,8 @@ impl Recoverer {
         let log = Arc::new(log.clone());
         let (mut content, revision) = replay_through(log, &witnesses, verified, env, self.timeout * LONG).await?;
         let (time_ms, known) = (reported_ms(content.state()), known_adapters(content.state()));
+        // Renumbering empties the member list of the state.
+        content.members = content.state().members().cloned().collect();
         content.renumber_after(revision, self.site.now_ms()).await?;
         Ok((content, Chosen { verified: verified.min(source.end), source, time_ms, known }))
     }

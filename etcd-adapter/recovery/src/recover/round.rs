@@ -15,7 +15,7 @@ use super::plan::{self, Mode, Orders, Plan, Source, Step};
 use super::read::{Differs, Work};
 use super::report::{Chosen, Report, Verdict, listing};
 use super::survey::{Known, Place, Survey};
-use super::{Event, Fenced, LONG, Outcome, Recoverer};
+use super::{Event, Fenced, LONG, Outcome, Recoverer, members};
 use crate::archive::moment::time;
 use crate::blocked::{Blocked, Cause};
 use crate::transfer::{self, Content, Destination};
@@ -237,6 +237,7 @@ impl Recoverer {
         self.site.on_event(Event::Copies(report.as_ref().map_or(&outage.listing, |report| &report.notes)));
         outage.has_shown = true;
         if let (Step::HandOver, Some(report)) = (&plan.step, &report) {
+            self.site.on_event(Event::Plan(&members::steps(survey, report)));
             return Ok(Some(Outcome::Members(report.clone())));
         }
         let mut text = "Plan:".to_owned();
@@ -326,10 +327,12 @@ impl Recoverer {
             self.site.work().map_err(|error| Cause::Failed.because(format!("{error:#}")))?;
         let read = async {
             let (mut content, chosen) = self.read_source(old, source, (&survey, &outage.seen), (&env, file)).await?;
-            // Members of the program `etcd` keep their ids. A snapshot has no member list.
+            // Members of the program `etcd` keep their ids. A snapshot has no member list, and an offline adapter
+            // answers none. The members then get new ids.
             content.members = match &place {
                 _ if !survey.has_members() => Vec::new(),
-                Place::Adapter { address, .. } => self.dialer.members(address).await?.1,
+                Place::Adapter { address, .. } => self.dialer.members(address).await.unwrap_or_default().1,
+                _ if !content.members.is_empty() => std::mem::take(&mut content.members),
                 _ => content.state().members().cloned().collect(),
             };
             anyhow::Ok((content, chosen))

@@ -165,8 +165,11 @@ impl Survey {
         self.nodes.nodes.iter().filter_map(|(address, it)| Some((address.as_str(), it.as_ref().ok()?)))
     }
 
-    /// Whether the nodes belong to members of the program `etcd`.
+    /// Whether the nodes belong to members of the program `etcd`. If no node answers, the states tell.
     pub fn has_members(&self) -> bool {
+        if self.answers().next().is_none() {
+            return self.summaries().any(|(_, it)| !it.members.is_empty());
+        }
         self.answers().any(|(_, node)| journal_client::Survey::is_etcd_member(&node.name))
     }
 

@@ -1,0 +1,167 @@
+//! The worst day of members: `recover` names the furthest copy, and `--force-new-cluster` continues it.
+
+use std::process::Command;
+use std::time::Duration;
+
+use local_cluster::members::Member;
+use local_cluster::{Deployment, Recorder, Running, Workload, Written};
+use proto::NodeId;
+use tokio::time::timeout;
+
+use crate::operator::*;
+
+fn succeeds(program: &str, args: &[&str]) -> bool {
+    Command::new(program).args(args).status().unwrap().success()
+}
+
+fn recover(members: &Deployment, args: &[&str]) -> Running {
+    members.spawn(members.tool("etcd-adapter", &[&["recover"], args].concat())).unwrap()
+}
+
+/// Repeats the command until it prints this text, because members answer only some time after their start. It must
+/// fail.
+async fn fails_with(members: &Deployment, args: &[&str], text: &str) -> String {
+    let mut printed = String::new();
+    let prints = async || {
+        printed = recover(members, args).finish().await.unwrap_err();
+        println!("{printed}");
+        printed.contains(text)
+    };
+    members[0].wait_until(text, prints).await.unwrap();
+    printed
+}
+
+async fn write(through: &[Member]) -> Written {
+    Recorder::start(through, Workload::default()).check(through).await.unwrap()
+}
+
+async fn force(member: &Member) {
+    member.set_flag("force-new-cluster", "true");
+    member.restart().await.unwrap();
+}
+
+/// Of four members, `m0` is behind, and `m2` and `m3` are lost.
+#[tokio::test]
+async fn recover_names_the_furthest_copy_and_changes_nothing() {
+    let members = Deployment::members(4).prepare().await.unwrap();
+    let (archive, [behind, furthest]) = (members.path("archive"), [&members[0], &members[1]]);
+    std::fs::create_dir(&archive).unwrap();
+    members.set_variable("ETCD_ARCHIVE", &archive);
+    members.set_variable("ETCD_ARCHIVE_EVERY", "100ms");
+    members.start().await.unwrap();
+    let id = listed_id(behind).await;
+    behind.stop().await.unwrap();
+    let written = write(&members[1..]).await;
+    let is_archived = async || {
+        let dry_run = members.tool("etcd-adapter", &["restore", "--from", &archive, "--replace", "--dry-run"]);
+        let printed = members.spawn(dry_run).unwrap().finish().await.unwrap_or_default();
+        let revision = printed.split("It has revision ").nth(1).and_then(|rest| rest.split(',').next()?.parse().ok());
+        revision.is_some_and(|revision: i64| revision >= written.revision())
+    };
+    furthest.wait_until("archived", is_archived).await.unwrap();
+    recover(&members, &[]).finish().await.unwrap();
+    // A node that has led may lead again after its start, and would then bring the other one up to date.
+    let leader = NodeId(node_status(&members[2]).await.unwrap().node_id);
+    for group in node_status(furthest).await.unwrap().groups {
+        let moved = async || journal(furthest).transfer_leader(group.id(), Some(leader)).await.is_ok();
+        furthest.wait_until("following", moved).await.unwrap();
+    }
+    furthest.stop().await.unwrap();
+    members[2..].iter().for_each(|lost| lost.wipe().unwrap());
+
+    let place = furthest.data_dir().display().to_string();
+    fails_with(&members, &[&place, "--gone", "m0,m1,m2,m3"], &format!("The furthest copy is {place}/member/")).await;
+
+    [behind, furthest].iter().for_each(|member| member.start().unwrap());
+    let plan = fails_with(&members, &["--gone", "m2,m3", "--yes"], "The furthest member is m1").await;
+    assert!(plan.contains("the adapter m0") && plan.contains("writes through m2, m3 from"), "{plan}");
+    assert_eq!(node_status(furthest).await.unwrap().members.len(), 4);
+
+    // The adapter's answer does not speak for its node, which may hold more.
+    assert!(succeeds("kill", &["-STOP", &furthest.child("node").unwrap().to_string()]));
+    recover(&members, &["--gone", "m2,m3"]).wait_printed("the node of the member m1 is silent").await.unwrap();
+
+    // The archive makes up for the loss of that member, too.
+    furthest.wipe().unwrap();
+    force(behind).await;
+    written.check(behind).await.unwrap();
+    assert_eq!(listed_id(behind).await, id);
+}
+
+#[tokio::test]
+async fn a_deposed_leaders_write_reuses_no_revision() {
+    let members = Deployment::members(3).start().await.unwrap();
+    let (deposed, others) = (&members[0], &members[1..]);
+    let log = deposed.data_dir().join("member/journal").display().to_string();
+    // Repeat this if the leader gives up before the put arrives.
+    let has_appended = async || {
+        let node = node_status(deposed).await.unwrap();
+        for group in &node.groups {
+            let _ = journal(deposed).transfer_leader(group.id(), Some(NodeId(node.node_id))).await;
+        }
+        let _ = deposed.client().put("key", "old").await;
+        let nodes = [0, 1].map(|other| others[other].child("node").unwrap().to_string());
+        assert!(succeeds("kill", &["-STOP", &nodes[0], &nodes[1]]));
+        let value = format!("unacknowledged-{}", rand::random::<u64>());
+        let _ = timeout(Duration::from_secs(2), deposed.client().put("key", value.clone())).await;
+        succeeds("grep", &["-rqF", &value, &log]) || !succeeds("kill", &["-CONT", &nodes[0], &nodes[1]])
+    };
+    deposed.wait_until("holding an unacknowledged put", has_appended).await.unwrap();
+    members.iter().for_each(Member::kill9);
+
+    others.iter().for_each(|other| other.start().unwrap());
+    let mut acknowledged = None;
+    let put = async || {
+        acknowledged = others[0].client().put("key", "acknowledged").await.ok();
+        acknowledged.is_some()
+    };
+    others[0].wait_until("acknowledging a put", put).await.unwrap();
+    others.iter().for_each(|lost| lost.wipe().unwrap());
+
+    force(deposed).await;
+    let (value, revision) = deposed.client().get("key").await.unwrap().unwrap();
+    assert!(value.starts_with(b"unacknowledged"), "{value:?}");
+    assert!(revision > acknowledged.unwrap(), "revision {revision} has two meanings");
+}
+
+/// `m0` and `m1` acknowledge writes. Then `m1` returns from an earlier image, and forms a majority with `m2`.
+#[tokio::test]
+async fn a_fork_is_shown_and_the_chosen_history_continues() {
+    let members = Deployment::members(3).start().await.unwrap();
+    let (honest, returned, others) = (&members[0], &members[1], &members[1..]);
+    let (data, image) = (returned.data_dir().display().to_string(), members.path("image"));
+    write(&members).await;
+    members[2].stop().await.unwrap();
+    returned.stop().await.unwrap();
+    assert!(succeeds("cp", &["-a", &data, &image]));
+    returned.restart().await.unwrap();
+    let written = write(&members[..1]).await;
+    honest.stop().await.unwrap();
+    returned.wipe().unwrap();
+    assert!(succeeds("cp", &["-a", &image, &data]));
+    others.iter().for_each(|other| other.start().unwrap());
+    write(others).await;
+
+    honest.start().unwrap();
+    let warns = async || {
+        let page = honest.page("/readyz").await;
+        page.is_ok_and(|it| it.status == 503 && it.body.contains("forked") && it.body.contains("do not wipe"))
+    };
+    honest.wait_until("reporting the fork", warns).await.unwrap();
+    let has_stopped = async || node_status(honest).await.is_some_and(|node| node.fork.is_some());
+    honest.wait_until("keeping its log apart", has_stopped).await.unwrap();
+    fails_with(&members, &[], "has two histories").await;
+    recover(&members, &["--continue", "m0", "--yes"]).wait_printed("is recovered").await.unwrap();
+    write(others).await;
+    written.check(returned).await.unwrap();
+    assert!(!honest.is_ready().await, "its node cannot vote");
+
+    assert_eq!(list(returned).await.unwrap().len(), 3);
+    remove(returned, record_of(honest, returned).await.unwrap().id).await;
+    honest.wipe().unwrap();
+    add(returned, honest, false).await;
+    honest.set_flag("initial-cluster-state", "existing");
+    honest.restart().await.unwrap();
+    written.check(honest).await.unwrap();
+    recover(&members, &[]).finish().await.unwrap();
+}

@@ -1,0 +1,84 @@
+//! The plan for members of the program `etcd` that have no majority. Pure.
+//!
+//! Only an operator changes their member list, so the plan is a text. It ends in `--force-new-cluster`, which splits
+//! the cluster in two if a majority works elsewhere. So the plan needs evidence, although it changes nothing.
+
+use journal_client::NodeStatus;
+
+use super::report::{Report, Verdict};
+use super::survey::{Known, Place, Survey};
+use crate::blocked::{Blocked, Cause};
+
+/// Fails if the cluster of the `old` journal may work again, or if a silent node may hold more than the copies. A
+/// member whose adapter is silent too is left to the fence.
+pub fn check_evidence(survey: &Survey, old: &Known) -> Result<(), Blocked> {
+    let led = survey.summaries().find(|(_, it)| it.has_leader && it.cluster_id == old.cluster_id);
+    if let Some((place, _)) = led.filter(|_| survey.serving.is_none()) {
+        return Err(Cause::HasLeader.because(format!(
+            "{place} still has a leader, so a majority works out of this machine's reach: check the network, and the \
+             certificate for the peer ports"
+        )));
+    }
+    let nodes = || survey.answers().map(|(_, node)| node).filter(|node| node.cluster_id == old.cluster_id);
+    let has_answered = |id: &&u64| nodes().any(|node| node.node_id == **id);
+    let is_majority = |node: &NodeStatus| {
+        let sets = || node.membership.iter().flat_map(|members| &members.voters).map(|set| &set.node_ids);
+        sets().next().is_some() && sets().all(|set| 2 * set.iter().filter(has_answered).count() > set.len())
+    };
+    // After a fork, nodes with different histories form no majority.
+    if survey.apart.is_empty() && nodes().any(is_majority) {
+        return Err(Cause::MayReturn.because(
+            "a majority of the members runs, but has no leader: check that they reach each other, and read their \
+             /readyz. Stop a member that cannot vote again, and give it up with --gone",
+        ));
+    }
+    let silent_adapters = survey.silent();
+    for (address, answer) in &survey.nodes.nodes {
+        let name = name_at(survey, address).unwrap_or(address);
+        let is_settled = survey.nodes.is_gone(name, address) || silent_adapters.iter().any(|it| it.0 == name);
+        if let (Err(error), false) = (answer, is_settled) {
+            return Err(Cause::MayReturn.because(format!(
+                "the node of the member {name} is silent, and may hold the newest writes ({error}). Make it answer, or \
+                 add {name} to --gone"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// The name of the member whose node has this address.
+fn name_at<'a>(survey: &'a Survey, address: &str) -> Option<&'a str> {
+    survey.summaries().find_map(|(_, it)| it.members.get(address)).map(String::as_str)
+}
+
+/// Names the furthest member and the steps there, and says what they lose.
+pub fn steps(survey: &Survey, report: &Report) -> String {
+    let furthest = |name: &str| format!("The furthest member is {name}. On its machine:");
+    let mut text = match &report.source {
+        Place::Log { address, .. } => furthest(name_at(survey, address).unwrap_or(address)),
+        Place::Adapter { name, .. } => furthest(name),
+        Place::Archive => {
+            "The archive is further than all members. On one remaining member, which must have it as ETCD_ARCHIVE:"
+                .into()
+        }
+        Place::Given(path) => format!(
+            "The furthest copy is {path}. If that is part of a member's data directory, start that member, or make it \
+             the data directory of another. Otherwise take any member, and run `etcd restore --replace --from {path}` \
+             after step 1, before clients write. On that member's machine:"
+        ),
+    };
+    let is_log = survey.logs.iter().any(|log| log.place == report.source);
+    let store = if report.verdict == Verdict::Forked && is_log {
+        "Stop the member, and move its store (member/adapter) aside, because the store's history would continue. "
+    } else {
+        ""
+    };
+    text += &format!(
+        "\n1. {store}Restart the member with --force-new-cluster, and wait until it is ready.\n\
+         2. Remove the flag, and restart the member again.\n\
+         3. Add the other members again, one after the other, each with its data directory moved aside. Never start \
+         one on its old data.\n{}",
+        report.loss()
+    );
+    format!("Plan: {text}")
+}
