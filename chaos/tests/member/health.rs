@@ -4,6 +4,7 @@ use std::process::Command;
 
 use local_cluster::Deployment;
 use local_cluster::members::Member;
+use proto::JournalId;
 use proto::etcd::AlarmRequest;
 use proto::etcd::maintenance_client::MaintenanceClient;
 
@@ -82,7 +83,23 @@ async fn a_member_without_a_vote_serves_but_is_not_ready() {
     member.wipe().unwrap();
     add(other, member, false).await;
     member.set_flag("initial-cluster-state", "existing");
-    member.restart().await.unwrap();
+    // kubeadm's startup probe restarts a member that catches up. Its node keeps its id and what it has received, which
+    // shows while the other nodes are frozen.
+    let received = async || {
+        let node = node_status(member).await?;
+        Some((node.node_id, node.groups.iter().find(|group| group.id() != JournalId::SYSTEM)?.durable))
+    };
+    member.start().unwrap();
+    member.wait_until("catching up", async || received().await.is_some_and(|it| it.1 > 1)).await.unwrap();
+    let (node_id, durable) = received().await.unwrap();
+    member.kill9();
+    let nodes = [1, 2].map(|other| members[other].child("node").unwrap().to_string());
+    run("kill", &["-STOP", &nodes[0], &nodes[1]]);
+    member.start().unwrap();
+    let has_kept = async || received().await.is_some_and(|it| it.0 == node_id && it.1 >= durable);
+    member.wait_until("holding its entries", has_kept).await.unwrap();
+    run("kill", &["-CONT", &nodes[0], &nodes[1]]);
+    member.wait_ready().await.unwrap();
     let node = node_status(member).await.unwrap();
     assert!(node.groups.iter().all(|group| group.voters.contains(&node.node_id)), "ready without a vote: {node:?}");
     writer.check(&members).await.unwrap();
