@@ -52,35 +52,62 @@ pub struct ControlPlane {
     pub servers: Vec<Server>,
     /// The image that kubeadm has chosen.
     pub stock_image: String,
+    machines: Vec<Machine>,
     kubelets: Vec<Running>,
 }
 
 impl ControlPlane {
     pub async fn start(site: &Site, programs: &Programs) -> ControlPlane {
-        let change_etcd = page("drop-in").block("Change a member", "change_etcd() {");
-        let (mut hosts, mut servers, mut kubelets, mut stock_image) = (vec![], vec![], vec![], String::new());
-        for number in 1..=3 {
-            let machine = site.machine(&format!("cp{number}"), &[&format!("10.0.0.1{number}")]).await.unwrap();
-            if number == 1 {
+        let (hosts, servers, machines, kubelets, stock_image) = Default::default();
+        let mut cluster = ControlPlane { hosts, servers, stock_image, machines, kubelets };
+        for index in 0..3 {
+            let machine = boot(site, index).await;
+            if index == 0 {
                 std::fs::create_dir(machine.path("/mnt/programs")).unwrap();
                 for (name, file) in &programs.0 {
                     machine.copy_in(file, &format!("/mnt/programs/{name}")).unwrap();
                 }
             }
-            machine.shell().run(&kubeadm(&machine)).await.unwrap();
-            let manifest = std::fs::read_to_string(machine.path("/etc/kubernetes/manifests/etcd.yaml")).unwrap();
-            stock_image = manifest.lines().find_map(|line| line.trim().strip_prefix("image: ")).unwrap().to_owned();
-            machine.shell().run(&images(&stock_image)).await.unwrap();
-            kubelets.push(machine.shell().spawn("exec kubelet").unwrap());
-            let [ca, cert, key] = ["etcd/ca.crt", "apiserver-etcd-client.crt", "apiserver-etcd-client.key"]
-                .map(|file| machine.path(&format!("/etc/kubernetes/pki/{file}")));
-            servers.push(machine.server("etcd", CertificateFiles { ca, cert, key }));
-            hosts.push(machine.shell().after(&change_etcd).replacing("sleep 1;", "sleep 0.1;"));
+            let (host, server) = cluster.install(&machine).await;
+            cluster.kubelets.push(host.spawn("exec kubelet").unwrap());
+            cluster.hosts.push(host);
+            cluster.servers.push(server);
+            cluster.machines.push(machine);
         }
-        for host in &hosts {
+        for host in &cluster.hosts {
             host.until("curl -fsS http://127.0.0.1:2381/readyz").await.unwrap();
         }
-        ControlPlane { hosts, servers, stock_image, kubelets }
+        cluster
+    }
+
+    /// Gives a machine its certificates, its manifest and the images.
+    async fn install(&mut self, machine: &Machine) -> (Shell, Server) {
+        machine.shell().run(&kubeadm(machine)).await.unwrap();
+        let manifest = std::fs::read_to_string(machine.path("/etc/kubernetes/manifests/etcd.yaml")).unwrap();
+        self.stock_image = manifest.lines().find_map(|line| line.trim().strip_prefix("image: ")).unwrap().to_owned();
+        machine.shell().run(&images(&self.stock_image)).await.unwrap();
+        let [ca, cert, key] = ["etcd/ca.crt", "apiserver-etcd-client.crt", "apiserver-etcd-client.key"]
+            .map(|file| machine.path(&format!("/etc/kubernetes/pki/{file}")));
+        let host = machine.shell().after(&page("drop-in").block("Change a member", "change_etcd() {"));
+        (host.replacing("sleep 1;", "sleep 0.1;"), machine.server("etcd", CertificateFiles { ca, cert, key }))
+    }
+
+    /// Ends a machine and its disk for good.
+    pub fn destroy(&self, index: usize) {
+        self.assert_no_container_failed();
+        self.machines[index].destroy();
+    }
+
+    /// Boots an empty machine in the place of a destroyed one. Its manifest has our image, as kubeadm's configuration
+    /// demands by now, and waits in `/etc/kubernetes`.
+    pub async fn renew(&mut self, site: &Site, index: usize) {
+        let machine = boot(site, index).await;
+        let (host, server) = self.install(&machine).await;
+        let ours = "sed -i 's|image: .*|image: REGISTRY/etcd:3.6.18-0.1.0|' /etc/kubernetes/manifests/etcd.yaml";
+        host.run(ours).await.unwrap();
+        host.run(&page("drop-in").block("Replace a member", "while pgrep")).await.unwrap();
+        self.kubelets[index] = host.spawn("exec kubelet").unwrap();
+        (self.hosts[index], self.servers[index], self.machines[index]) = (host, server, machine);
     }
 
     /// Runs a script on one machine after the other.
@@ -92,10 +119,14 @@ impl ControlPlane {
 
     /// Starts clients, and waits for a write through each member.
     pub async fn record(&self) -> Recorder {
+        ControlPlane::record_through(&self.servers).await
+    }
+
+    pub async fn record_through(servers: &[Server]) -> Recorder {
         // Few writes, to leave this host's processors to the three machines.
         let workload = Workload { pause: Duration::from_millis(100), ..Workload::default() };
-        let recorder = Recorder::start(&self.servers, workload);
-        for server in &self.servers {
+        let recorder = Recorder::start(servers, workload);
+        for server in servers {
             recorder.wait_for_write(server).await.unwrap();
         }
         recorder
@@ -105,6 +136,10 @@ impl ControlPlane {
     pub fn assert_no_container_failed(&self) {
         self.kubelets.iter().for_each(|kubelet| assert_eq!(kubelet.printed(), ""));
     }
+}
+
+async fn boot(site: &Site, index: usize) -> Machine {
+    site.machine(&format!("cp{}", index + 1), &[&format!("10.0.0.1{}", index + 1)]).await.unwrap()
 }
 
 /// Lets the real kubeadm write etcd's certificates and manifest. The members form their cluster at once instead of

@@ -1,6 +1,7 @@
 //! The journey of members: the program `etcd` takes over a kubeadm cluster's etcd, and gives it back.
 
 mod control_plane;
+mod lost_machines;
 mod ports;
 
 use control_plane::{ControlPlane, Programs, page};
@@ -11,11 +12,18 @@ use local_cluster::installed::{RELEASE, Shell, Site};
 async fn members_work_as_their_pages_say() {
     let Some(programs) = Programs::install() else { return };
     let Some(site) = Site::new() else { return };
-    let journey = Journey::begin(ControlPlane::start(&site, &programs).await).await;
-    let cluster = &journey.cluster;
+    let mut journey = Journey::begin(ControlPlane::start(&site, &programs).await).await;
 
-    let writer = cluster.record().await;
+    let writer = journey.cluster.record().await;
     journey.install().await;
+    journey.replace_the_machines(&site).await;
+    let early = writer.check(&journey.cluster.servers).await.unwrap();
+    // This comes before the archive, which would hold an uncertain part of the writes that the survivor lacks.
+    journey.lose_the_majority(&site).await;
+    journey.assert_kept(&early).await;
+
+    let cluster = &journey.cluster;
+    let writer = cluster.record().await;
     journey.archive().await;
     journey.scrape_the_metrics().await;
     journey.upgrade().await;
@@ -34,16 +42,13 @@ struct Journey {
     cluster: ControlPlane,
     /// The shell for commands, on the first machine.
     operator: Shell,
-    /// What `etcdctl member list` has printed on stock etcd.
+    /// What `etcdctl member list` has printed on stock etcd, or after the last change of the members.
     members: String,
 }
 
 impl Journey {
     async fn begin(cluster: ControlPlane) -> Journey {
-        let drop_in = page("drop-in");
-        let host = cluster.hosts[0].replacing("/path/to/journal-0.1.0-linux-amd64", RELEASE);
-        host.run(&drop_in.block("Set up your shell", "install ")).await.unwrap();
-        let operator = host.after(&drop_in.block("Set up your shell", "export "));
+        let operator = set_up(&cluster.hosts[0]).await;
         Journey { members: operator.run("etcdctl member list").await.unwrap(), cluster, operator }
     }
 
@@ -164,4 +169,11 @@ exec prometheus --config.file prometheus.yaml --storage.tsdb.path /tmp/prometheu
         let acknowledged = written.acknowledged();
         assert_eq!(written.lost(&self.cluster.servers[0]).await.unwrap(), acknowledged);
     }
+}
+
+/// Installs the program on a member's machine, and returns a shell for its commands.
+async fn set_up(host: &Shell) -> Shell {
+    let (drop_in, host) = (page("drop-in"), host.replacing("/path/to/journal-0.1.0-linux-amd64", RELEASE));
+    host.run(&drop_in.block("Set up your shell", "install ")).await.unwrap();
+    host.after(&drop_in.block("Set up your shell", "export "))
 }
