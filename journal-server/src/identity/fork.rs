@@ -1,7 +1,7 @@
 //! The file `forked`, which marks a data directory whose history contradicts that of a working majority (ADR 40).
 //!
 //! A node that starts with this file opens no log, so nothing changes its data, and no client reads it by accident. The
-//! file moves into the retired directory when the node retires.
+//! file is deleted when the node retires.
 
 use std::io::{self, ErrorKind, IoSlice};
 use std::path::Path;

@@ -59,13 +59,13 @@ pub(super) fn finish(env: &Env, dir: &Path, file: NodeFile) -> Result<NodeFile, 
     let steps = || {
         // A process that was killed in step 1 may not have synced its copy of the node file.
         fs.sync_dir(&to)?;
-        for name in ["groups", fork::FILE] {
-            match fs.rename(&dir.join(name), &to.join(name)) {
-                // An earlier start has moved it, or the node never had it.
-                Err(error) if error.kind() == ErrorKind::NotFound => {}
-                moved => moved?,
-            }
-        }
+        // An earlier start has done this, or the node never had the file.
+        let unless_missing = |done: io::Result<()>| match done {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            done => done,
+        };
+        unless_missing(fs.rename(&dir.join("groups"), &to.join("groups")))?;
+        unless_missing(fs.unlink(&dir.join(fork::FILE)))?;
         fs.sync_dir(&to)?;
         fs.sync_dir(dir)?;
         new.store(fs, &dir.join("node"))
