@@ -7,6 +7,7 @@
 mod all_killed;
 mod capacity;
 mod failover;
+mod forks;
 mod killed;
 mod last_copy;
 mod lost_for_good;
