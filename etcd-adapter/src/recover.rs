@@ -61,7 +61,7 @@ pub struct Args {
     /// Carry out the plan
     #[arg(long)]
     yes: bool,
-    /// Give up these silent nodes and adapters, and the writes that only they hold. They must never run again as they are
+    /// Give up these silent nodes and adapters, and the writes that only they hold
     #[arg(long, value_name = "NAME,..", value_delimiter = ',')]
     gone: Vec<String>,
     /// After a fork, the copy whose history continues: a node or an adapter by name or address, `archive`, or a PLACE
@@ -77,9 +77,9 @@ pub struct Args {
 
 #[derive(clap::Args)]
 pub struct Flags {
-    /// A program with its arguments, which runs without a shell. It also gets the NAME and ADDRESS of each lost voter and
-    /// silent adapter. It exits 0 if no earlier machine of that name still runs, and changes nothing. `true` answers
-    /// only for nodes, and is right only if two machines cannot have one address
+    /// A program with its arguments, which runs without a shell. It also gets the NAME and ADDRESS of each lost voter
+    /// and silent adapter. It exits 0 if no earlier machine of that name still runs, and changes nothing. `true`
+    /// answers only for nodes, and is right only if two machines cannot have one address
     #[arg(long, value_name = "COMMAND", value_parser = command)]
     fence: Option<String>,
     /// Client addresses of adapters, apart from those that the copies list
@@ -251,7 +251,7 @@ impl Site for Machine {
     fn on_event(&self, event: Event<'_>) {
         let text = match event {
             Event::Step(text) | Event::Plan(text) => text.to_owned(),
-            Event::Blocked(blocked) => format!("blocked: {blocked}"),
+            Event::Blocked(blocked) => format!("blocked, trying again: {blocked}"),
             Event::Copies(lines) => lines.iter().fold("Copies:".to_owned(), |text, line| format!("{text}\n- {line}")),
             Event::Report(report) => report.to_string(),
         };

@@ -209,8 +209,8 @@ impl Salvage<'_> {
         Ok(published.description.id)
     }
 
-    /// Whether a journal begins with an adapter's hello, or has an adapter's checkpoint (docs/FORMATS.md). One of the two
-    /// holds for every journal that adapters can start from.
+    /// Whether a journal begins with an adapter's hello, or has an adapter's checkpoint (docs/FORMATS.md). One of the
+    /// two holds for every journal that adapters can start from.
     fn is_of_adapters(&self, id: u64, log: &Log) -> bool {
         let first = |log: &Log| {
             let entries = log.read_blocking(log.first_position(), end_of(log), WINDOW_BYTES).unwrap_or_default();

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::process::{ProcessSlot, Signal};
 
-/// How long a caller waits for a tool. It covers the rebuild of a large journal on a busy machine.
+/// How long a caller waits for a tool. It covers the recovery of a large journal on a busy machine.
 const TOOL_MAX: Duration = Duration::from_secs(600);
 
 /// Runs a command to its end. Returns its standard output and error, as `Err` if it failed.

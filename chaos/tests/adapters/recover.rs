@@ -1,15 +1,17 @@
-//! `etcd-adapter rebuild`, and the archiver that does the same: disks are lost, and the cluster goes on.
+//! `etcd-adapter recover`, and the archiver that does the same: disks are lost, and the cluster goes on.
 
-use std::path::PathBuf;
+use std::fs::File;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
 use futures::StreamExt;
-use journal_client::{Entry, Journal, ReadJournal};
-use local_cluster::{Client, Cluster, Deployment, Node, Options, Running, run};
+use journal_client::{Change, Entry, Journal, ReadJournal};
+use local_cluster::{Client, Cluster, Deployment, Node, Options, Recorder, Running, Workload, run};
 use proto::etcd::watch_client::WatchClient;
 use proto::etcd::watch_request::RequestUnion;
 use proto::etcd::{WatchCreateRequest, WatchRequest, WatchResponse};
+use proto::{JournalId, NodeId};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Streaming;
 
@@ -20,23 +22,39 @@ const SHORT_WAIT: &str = "--wait=500ms";
 /// A raised revision is above this.
 const RAISED: i64 = 1_000_000_000;
 
-/// The survivor lacks the last write.
+/// The survivor lacks the last write. No flag names an adapter, so the command finds them in the survivor's log.
 #[tokio::test]
-async fn a_rebuild_keeps_the_adapters_writes_and_its_clients() {
-    let deployment = start(1).await;
+async fn a_recovery_keeps_the_adapters_writes_and_its_clients() {
+    let deployment = start(2).await;
     let nodes = deployment.cluster().nodes();
     let (adapter, mut client) = (&deployment[0], deployment.client(0));
     let process = adapter.child("child");
     put(&deployment[0], "early").await;
+    wait_current(deployment.cluster(), 2).await;
     nodes[2].kill9();
     let revision = put(&deployment[0], "late").await;
     let mut watching = watch(&client, revision + 1).await;
+    deployment[1].stop().await.unwrap();
     lose_disks(&nodes[..2]);
     nodes[2].start().unwrap();
 
-    fails_with(rebuild(&deployment, &["--fence=false"]), "the fence does not hold for n1").await;
+    let bare = |flags: &[&str]| tool(&deployment, &[&["recover", SHORT_WAIT], flags].concat());
+    let refused = |flags: &[&str], text| fails_with(deployment.spawn(bare(flags)).unwrap(), text);
+    tokio::join!(
+        refused(&["--yes"], "recover --gone a2"),
+        refused(&["--yes", "--fence=true"], "`true` answers only for nodes"),
+        refused(&["--yes", "--gone=a2", "--fence=false"], "the fence does not hold for n1"),
+    );
+    let planned = bare(&["--gone=a2"]).output().unwrap();
+    let printed = String::from_utf8_lossy(&planned.stdout);
+    assert_eq!(planned.status.code(), Some(3), "{planned:?}");
+    for expected in ["- the node n3 (", "- the adapter a1 (", "continues from the adapter a1", "writes through a2 from"]
+    {
+        assert!(printed.contains(expected), "{expected}: {printed}");
+    }
     assert!(!nodes[2].dir().join("retired").exists());
-    let printed = rebuild(&deployment, &["--fence=true"]).finish().await.unwrap();
+    deployment[1].start().unwrap();
+    let printed = run(&mut bare(&["--yes"])).unwrap();
     assert!(printed.contains("from the adapter a1") && printed.contains(NOTHING_LOST), "{printed}");
     assert!(nodes[2].dir().join("retired").exists());
 
@@ -47,7 +65,183 @@ async fn a_rebuild_keeps_the_adapters_writes_and_its_clients() {
     wait_until("the same client reads", async || client.get("late").await.is_ok_and(|it| it.is_some())).await;
     assert!(next(&mut watch(&client, revision + 1).await).await.compact_revision > RAISED);
     assert_eq!(next(&mut watch(&client, raised).await).await.events[0].kv.as_ref().unwrap().key, "after");
-    assert!(rebuild(&deployment, &["--fence=true"]).finish().await.unwrap().contains("there is nothing to rebuild"));
+    assert!(run(&mut bare(&[])).unwrap().contains("there is nothing to recover"));
+}
+
+/// The new nodes have other addresses. The old majority returns during the last call of the fence, and is then lost
+/// again.
+#[tokio::test]
+async fn new_addresses_take_over_unless_the_old_majority_has_returned() {
+    let (deployment, new) = (start(1).await, Deployment::separate(0).nodes(small()).prepare().await.unwrap());
+    let (adapter, nodes) = (&deployment[0], deployment.cluster().nodes());
+    let both = [deployment.journal_endpoints(), new.journal_endpoints()].concat().join(",");
+    adapter.set_flag("journal-endpoints", &both);
+    adapter.restart().await.unwrap();
+    put(adapter, "first").await;
+    nodes.iter().for_each(Node::kill9);
+    new.cluster().nodes().iter().for_each(|node| node.start().unwrap());
+    wait_until("the adapter has lost its journal", async || !adapter.is_ready().await).await;
+
+    let [script, log, asked, go] = ["fence", "tool-log", "asked", "go"].map(|name| new.path(name));
+    let waits = format!("if grep -q ^writing {log}; then touch {asked}; until [ -e {go} ]; do sleep 0.1; done; fi");
+    std::fs::write(&script, waits).unwrap();
+    let flags =
+        ["recover", "--yes", SHORT_WAIT, "--endpoints", &adapter.client_url(), "--fence", &format!("sh {script}")];
+    let mut slow = tool(&new, &flags).stdout(File::create(&log).unwrap()).spawn().unwrap();
+    let printed = || std::fs::read_to_string(&log).unwrap();
+    wait_until("the fence is asked for the last time", async || std::fs::exists(&asked).unwrap()).await;
+    nodes.iter().for_each(|node| node.start().unwrap());
+    put(adapter, "revived").await;
+    std::fs::write(&go, "").unwrap();
+    wait_until("the command notices", async || printed().rsplit("writing").next().unwrap().contains("blocked")).await;
+    slow.kill().and_then(|()| slow.wait()).unwrap();
+    assert!(!printed().contains("is recovered"), "{}", printed());
+
+    nodes[..2].iter().for_each(Node::kill9);
+    let command =
+        |flags: &[&str]| tool(&new, &[&["recover", "--yes", SHORT_WAIT, "--journal-endpoints", &both], flags].concat());
+    let printed = run(&mut command(&["--gone=n1,n2"])).unwrap();
+    assert!(printed.contains(NOTHING_LOST) && nodes[2].dir().join("retired").exists(), "{printed}");
+    assert!(put(adapter, "after").await > RAISED);
+    serves(adapter, &["first", "revived"], &[]).await;
+}
+
+/// The only copy is the directory of a deposed leader. Its last write has the revision of an acknowledged one.
+#[tokio::test]
+async fn a_deposed_leaders_write_gets_a_revision_that_no_client_knows() {
+    let deployment = start(1).await;
+    let (cluster, adapter) = (deployment.cluster(), &deployment[0]);
+    put(adapter, "early").await;
+    let journal = cluster.journal("kubernetes").await.unwrap().id();
+    let leader = cluster.leader_of(journal).await.unwrap();
+    let followers: Vec<&Node> = cluster.others(leader).map(|(_, node)| node).collect();
+    followers.iter().for_each(|node| node.kill9());
+    let mut client = adapter.client();
+    timeout(Duration::from_secs(1), client.put("lock", "never acknowledged")).await.map(Result::ok).ok();
+    adapter.wipe().unwrap();
+    cluster.node(leader).kill9();
+    followers.iter().for_each(|node| node.start().unwrap());
+    adapter.restart().await.unwrap();
+    let acknowledged = put(adapter, "lock").await;
+    adapter.wipe().unwrap();
+    let disk = deployment.path("disk");
+    std::fs::rename(cluster.node(leader).dir(), &disk).unwrap();
+    lose_disks(cluster.nodes());
+    cluster.wait_ready().await.unwrap();
+
+    let refused = run(&mut deployment.tool("journal", &["salvage", &disk])).unwrap_err();
+    assert!(refused.contains("run `etcd-adapter recover"), "{refused}");
+    let printed = run(&mut tool(&deployment, &["recover", &disk, "--gone=a1", "--yes", SHORT_WAIT])).unwrap();
+    assert!(printed.contains("writes through a1 from"), "{printed}");
+    adapter.restart().await.unwrap();
+    let lock = adapter.client().get("lock").await.unwrap();
+    assert!(lock.as_ref().is_none_or(|(_, revision)| *revision > RAISED), "{lock:?}, acknowledged: {acknowledged}");
+    serves(adapter, &["early"], &[]).await;
+}
+
+/// The exchange of n1 for n4 stops half-way, because the leader of `audit` cannot reach n4. Then n3 loses its disk,
+/// too.
+#[tokio::test]
+async fn a_catalogue_without_a_majority_is_recovered_from_the_working_journal() {
+    let mut options = Options { extra_nodes: 1, links: true, ..small() };
+    options.flags.push("--replace-after=0s".into());
+    let deployment = Deployment::separate(1).nodes(options).start().await.unwrap();
+    let (cluster, adapter) = (deployment.cluster(), &deployment[0]);
+    let (nodes, admin) = (cluster.nodes(), cluster.client().unwrap().admin());
+    let [journal, audit] =
+        [cluster.journal("kubernetes").await.unwrap().id(), cluster.journal("audit").await.unwrap().id()];
+    let old = cluster.status(0).await.unwrap().node_id;
+    nodes[3].start().unwrap();
+    wait_until("n4 answers", async || cluster.status(3).await.is_ok()).await;
+    for (led, leader) in [(JournalId::SYSTEM, 1), (journal, 1), (audit, 0)] {
+        let to = Some(NodeId(cluster.status(leader).await.unwrap().node_id));
+        let leads = async || {
+            let _ = admin.transfer_leader(led, to).await;
+            cluster.leader_of(led).await.ok() == Some(leader)
+        };
+        wait_until("the leadership has moved", leads).await;
+    }
+    cluster.link(0, 3).cut();
+    cluster.link(2, 3).cut();
+    let replace = Change::Replace { old: NodeId(old), new_address: nodes[3].endpoint().to_string() };
+    wait_until("the exchange begins", async || admin.change_members(replace.clone()).await.is_ok()).await;
+    let has_left = async || Some(!cluster.status(1).await.ok()?.group(journal)?.voters.contains(&old));
+    wait_until("n1 has left the journal", async || has_left().await == Some(true)).await;
+    nodes[2].kill9();
+    lose_disks(&nodes[..1]);
+    lose_disks(&nodes[2..3]);
+    cluster.heal();
+    put(adapter, "without a catalogue").await;
+
+    let recorder = Recorder::start(&deployment, Workload { is_recovered: true, ..Workload::default() });
+    let printed = recover(&deployment, &[]).finish().await.unwrap();
+    assert!(printed.contains("closing the journal") && printed.contains(NOTHING_LOST), "{printed}");
+    recorder.check(&deployment).await.unwrap();
+    serves(adapter, &["without a catalogue"], &[]).await;
+    cluster.client().unwrap().admin().list().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_fork_ends_with_the_history_of_an_adapter() {
+    end_a_fork("a1", ["true", "other"]).await;
+}
+
+#[tokio::test]
+#[ignore = "it takes two minutes: make soak runs it"]
+async fn a_fork_ends_with_the_history_of_a_returned_node_or_of_the_majority() {
+    end_a_fork("n1", ["true", "other"]).await;
+    end_a_fork("n2", ["other", "true"]).await;
+}
+
+/// n1, n2, a1 and the archive have the key `true`. Then n2 returns from an earlier image, and writes `other` with n3
+/// and a2.
+async fn end_a_fork(continues: &str, [kept, set_aside]: [&str; 2]) {
+    let deployment = start(2).await;
+    let (cluster, image) = (deployment.cluster(), deployment.path("image"));
+    let nodes = cluster.nodes();
+    let copy = |from: &Path, to: &Path| run(Command::new("cp").arg("-a").arg(from).arg(to)).unwrap();
+    put(&deployment[0], "common").await;
+    deployment[1].stop().await.unwrap();
+    wait_current(cluster, 1).await;
+    nodes[2].kill9();
+    restart_nodes(&nodes[1..2], |node| drop(copy(&node.dir(), image.as_ref())));
+    let archiver = deployment.archiver(&["--every=100ms", "--verify-every=0s"]).unwrap();
+    put(&deployment[0], "true").await;
+    wait_archived(&deployment, 2).await;
+    archiver.stop().await.unwrap();
+    deployment[0].stop().await.unwrap();
+    nodes[0].kill9();
+    restart_nodes(&nodes[1..2], |node| {
+        node.wipe().unwrap();
+        copy(image.as_ref(), &node.dir());
+    });
+    nodes[2].start().unwrap();
+    deployment[1].start().unwrap();
+    put(&deployment[1], "other").await;
+    nodes[0].start().unwrap();
+    deployment[0].start().unwrap();
+    let _archiver = deployment.archiver(&["--every=100ms", "--verify-every=0s"]).unwrap();
+    wait_until("n1 is forked", async || cluster.status(0).await.is_ok_and(|it| it.fork.is_some())).await;
+    deployment[0].wait_log("handing out the store").await.unwrap();
+
+    let printed = recover(&deployment, &[&deployment.archive()]).finish().await.unwrap_err();
+    let (_, other) = printed.split_once("Another is in").unwrap_or_else(|| panic!("{printed}"));
+    assert!(["the adapter a1", "the node n1", "the archive"].iter().all(|it| other.contains(it)), "{printed}");
+    assert!(!other.contains("a2") && !other.contains("n2"), "{printed}");
+    for expected in ["the other history are not continued", "there is nothing to recover"] {
+        let printed = recover(&deployment, &[&deployment.archive(), "--continue", continues]).finish().await.unwrap();
+        assert!(printed.contains(expected), "{printed}");
+    }
+    for adapter in deployment.iter() {
+        serves(adapter, &["common", kept], &[set_aside]).await;
+        assert_eq!(metric_value(adapter, "adapter_kept_stores").await, 1);
+    }
+    cluster.wait_ready().await.unwrap();
+    assert!(nodes[0].dir().join("retired").exists());
+    let journals = cluster.client().unwrap().admin().list().await.unwrap();
+    assert!(journals.iter().any(|journal| journal.name.contains(".closed-")), "{journals:?}");
+    put(&deployment[0], "after").await;
+    wait_archived(&deployment, 3).await;
 }
 
 #[tokio::test]
@@ -57,20 +251,20 @@ async fn volumes_that_are_mounted_late_or_return_do_no_harm() {
     let nodes = deployment.cluster().nodes();
     put(&deployment[0], "first").await;
     unmount(&nodes[..2]);
-    let waiting = rebuild(&deployment, &["--fence=true", "--wait=10m"]);
+    let waiting = recover(&deployment, &["--wait=10m"]);
     waiting.wait_printed("waiting 10m").await.unwrap();
     mount(&nodes[..2]);
-    assert!(waiting.finish().await.unwrap().contains("there is nothing to rebuild"));
+    assert!(waiting.finish().await.unwrap().contains("there is nothing to recover"));
     assert!(put(&deployment[0], "second").await < RAISED && !nodes[2].dir().join("retired").exists());
 
-    // This time the old majority returns only after the rebuild, in the place of the new one.
+    // This time the old majority returns only after the recovery, in the place of the new one.
     unmount(&nodes[..2]);
-    rebuild(&deployment, &["--fence=true"]).finish().await.unwrap();
+    recover(&deployment, &[]).finish().await.unwrap();
     let raised = put(&deployment[0], "third").await;
     mount(&nodes[..2]);
     wait_until("the old nodes retire", async || nodes[..2].iter().all(|node| node.dir().join("retired").exists()))
         .await;
-    rebuild(&deployment, &["--fence=true"]).finish().await.unwrap();
+    recover(&deployment, &[]).finish().await.unwrap();
     assert!(put(&deployment[0], "fourth").await > raised + 100);
     serves(&deployment[0], &["first", "second", "third"], &[]).await;
 }
@@ -93,9 +287,8 @@ async fn a_survivor_is_the_source_if_it_is_furthest_and_has_a_checkpoint() {
     };
     put_beyond_the_second_adapter("late").await;
     nodes[2].start().unwrap();
-    let printed = rebuild(&deployment, &["--fence=true", "--wait=15s"]).finish().await.unwrap();
-    for expected in ["from the log in retired/", "the adapter a2 (", "writes through a1 from", "`audit` is not rebuilt"]
-    {
+    let printed = recover(&deployment, &["--gone=a1", "--wait=15s"]).finish().await.unwrap();
+    for expected in ["from the node n3", "the adapter a2 (", "writes through a1 from", "`audit` is not part of"] {
         assert!(printed.contains(expected), "{expected}: {printed}");
     }
     deployment[0].start().unwrap();
@@ -105,8 +298,8 @@ async fn a_survivor_is_the_source_if_it_is_furthest_and_has_a_checkpoint() {
     assert!(Command::new("cp").arg("-a").arg(retired).arg(&copy).status().unwrap().success());
     run(deployment.tool("journal", &["salvage"]).arg(copy).arg("audit")).unwrap();
 
-    // The rebuilt journal begins with a checkpoint. The survivor loses it after it has retired, because a node does not
-    // start without one of its logs.
+    // The recovered journal begins with a checkpoint. The survivor loses it after it has retired, because a node does
+    // not start without one of its logs.
     let client = deployment.cluster().client().unwrap();
     let old = client.journal(&"kubernetes".parse().unwrap()).await.unwrap().describe().await.unwrap();
     put_beyond_the_second_adapter("lost").await;
@@ -116,7 +309,7 @@ async fn a_survivor_is_the_source_if_it_is_furthest_and_has_a_checkpoint() {
     let mut retired = std::fs::read_dir(nodes[2].dir().join("retired")).unwrap().map(|it| it.unwrap().path());
     let retired = retired.find(|dir| dir.to_string_lossy().contains(&old.cluster_id)).unwrap();
     std::fs::remove_dir_all(retired.join("groups").join(old.checkpoints[0].id.to_string())).unwrap();
-    let printed = rebuild(&deployment, &["--fence=true", "--wait=15s"]).finish().await.unwrap();
+    let printed = recover(&deployment, &["--gone=a1", "--wait=15s"]).finish().await.unwrap();
     assert!(printed.contains("from the adapter a2") && !printed.contains(NOTHING_LOST), "{printed}");
     serves(&deployment[1], &["late"], &[]).await;
 }
@@ -132,12 +325,12 @@ async fn adapters_alone_are_enough_and_a_late_one_keeps_its_writes() {
     put(&deployment[0], "late").await;
     deployment[0].stop().await.unwrap();
     lose_disks(nodes);
-    fails_with(rebuild(&deployment, &["--fence=true"]), "has a copy of `kubernetes`").await;
+    fails_with(recover(&deployment, &[]), "has a copy of `kubernetes`").await;
     deployment[1].start().unwrap();
     let no_adapter = format!("--endpoints={}", nodes[0].endpoint());
-    fails_with(rebuild(&deployment, &["--fence=true", &no_adapter]), "refuses").await;
+    fails_with(recover(&deployment, &[&no_adapter]), "refuses").await;
 
-    let printed = rebuild(&deployment, &["--fence=true"]).finish().await.unwrap();
+    let printed = recover(&deployment, &["--gone=a1"]).finish().await.unwrap();
     assert!(printed.contains("from the adapter a2") && printed.contains("writes through a1 from"), "{printed}");
     deployment[0].start().unwrap();
     serves(&deployment[0], &["early"], &[]).await;
@@ -162,46 +355,43 @@ async fn an_adapter_that_has_started_after_the_end_of_all_other_copies_is_found(
     deployment[1].start().unwrap();
 
     let only_the_second = format!("--endpoints={}", deployment[1].endpoint());
-    let output = tool(&deployment, &["rebuild", "--fence=true", "--wait=15s", &only_the_second]).output().unwrap();
+    let output = tool(&deployment, &["recover", "--yes", "--wait=15s", &only_the_second]).output().unwrap();
     assert!(String::from_utf8_lossy(&output.stdout).contains("from the adapter a1"), "{output:?}");
     serves(&deployment[1], &["early", "late"], &[]).await;
 }
 
 #[tokio::test]
 #[ignore = "it takes a minute: make soak runs it"]
-async fn the_archiver_rebuilds_from_the_archive_within_its_limit() {
+async fn the_archiver_recovers_from_the_archive_within_its_limit() {
     let deployment = start(1).await;
     let nodes = deployment.cluster().nodes();
-    let strict = archiver(&deployment, &["--fence=true", "--max-loss=1ms"]);
+    // `echo` stands for a fence that knows the adapter to be dead.
+    let strict = archiver(&deployment, &["--fence=echo", "--max-loss=1ms"]);
     put(&deployment[0], "archived").await;
-    let mut newest = tool(&deployment, &["restore", "--file=unused", "--dry-run", "--from", &deployment.archive()]);
-    wait_until("the key is archived", async || {
-        String::from_utf8_lossy(&newest.output().unwrap().stdout).contains(" 1 keys")
-    })
-    .await;
+    wait_archived(&deployment, 1).await;
     deployment[0].wipe().unwrap();
     lose_disks(nodes);
     strict.wait_printed("more than --max-loss").await.unwrap();
-    wait_archiver_metric(&deployment, "archive_rebuild_blocked", |value| value == 1).await;
+    wait_archiver_metric(&deployment, "archive_recovery_blocked", |value| value == 1).await;
     drop(strict);
 
-    let lenient = archiver(&deployment, &["--fence=true", "--max-loss=10m"]);
+    let lenient = archiver(&deployment, &["--fence=echo", "--max-loss=10m"]);
     lenient.wait_printed("from the archive").await.unwrap();
-    lenient.wait_printed("is rebuilt").await.unwrap();
+    lenient.wait_printed("is recovered").await.unwrap();
     deployment[0].start().unwrap();
     serves(&deployment[0], &["archived"], &[]).await;
     assert!(put(&deployment[0], "after").await > RAISED);
     drop(lenient);
     let _restarted = archiver(&deployment, &[]);
-    wait_archiver_metric(&deployment, "archive_rebuild_loss_timestamp_seconds", |value| value > 0).await;
-    wait_archiver_metric(&deployment, "archive_rebuild_blocked", |value| value == 0).await;
-    let printed = rebuild(&deployment, &["--fence=true", "--archive", &deployment.archive()]).finish().await.unwrap();
+    wait_archiver_metric(&deployment, "archive_recovery_loss_timestamp_seconds", |value| value > 0).await;
+    wait_archiver_metric(&deployment, "archive_recovery_blocked", |value| value == 0).await;
+    let printed = recover(&deployment, &[&deployment.archive()]).finish().await.unwrap();
     assert!(printed.contains("writes through a1 from"), "{printed}");
 }
 
 #[tokio::test]
 #[ignore = "it takes two minutes: make soak runs it"]
-async fn two_rebuilders_may_be_killed_at_each_step() {
+async fn two_recoveries_may_be_killed_at_each_step() {
     let deployment = start(2).await;
     let nodes = deployment.cluster().nodes();
     // Enough data that a kill comes before the step has ended.
@@ -210,29 +400,25 @@ async fn two_rebuilders_may_be_killed_at_each_step() {
         deployment.client(0).put(&format!("large-{number}"), value).await.unwrap();
     }
     let revision = put(&deployment[0], "kept").await;
-    deployment[1].stop().await.unwrap();
     lose_disks(&nodes[..2]);
-    let two = || [(); 2].map(|()| rebuild(&deployment, &["--fence=true", "--archive", &deployment.archive()]));
-    for step in ["waiting", "retiring", "reading", "writing", "Verdict"] {
-        let (rebuilds, deadline) = (two(), Instant::now() + 2 * TIMEOUT);
-        let has_reached = |it: &Running| it.printed().contains(step) || it.printed().contains("nothing to rebuild");
-        while !rebuilds.iter().any(has_reached) {
-            assert!(Instant::now() < deadline, "{step}: {:#?}", rebuilds.each_ref().map(Running::printed));
+    let two = || [(); 2].map(|()| recover(&deployment, &[]));
+    for step in ["reading", "Plan", "retiring", "writing", "Recovery of"] {
+        let (recoveries, deadline) = (two(), Instant::now() + 2 * TIMEOUT);
+        let has_reached = |it: &Running| it.printed().contains(step) || it.printed().contains("nothing to recover");
+        while !recoveries.iter().any(has_reached) {
+            assert!(Instant::now() < deadline, "{step}: {:#?}", recoveries.each_ref().map(Running::printed));
             sleep(Duration::from_millis(2)).await;
         }
         if step == "retiring" || step == "writing" {
             // Let the first request of the step arrive.
             sleep(Duration::from_millis(100)).await;
         }
-        println!("killed at {step}: {:#?}", rebuilds.each_ref().map(Running::printed));
-        drop(rebuilds);
-        if step == "retiring" {
-            deployment[1].start().unwrap();
-        }
+        println!("killed at {step}: {:#?}", recoveries.each_ref().map(Running::printed));
+        drop(recoveries);
     }
-    for rebuild in two() {
-        let printed = rebuild.finish().await.unwrap();
-        assert!(printed.contains(NOTHING_LOST), "{printed}");
+    for recovery in two() {
+        let printed = recovery.finish().await.unwrap();
+        assert!(printed.contains(NOTHING_LOST) || printed.contains("nothing to recover"), "{printed}");
     }
     for adapter in deployment.iter() {
         serves(adapter, &["kept", "large-39"], &[]).await;
@@ -243,9 +429,19 @@ async fn two_rebuilders_may_be_killed_at_each_step() {
 }
 
 async fn start(adapters: usize) -> Deployment {
-    // Small segments, because each start and each opening of a retired log reads them to their end.
-    let flags = vec!["--segment-size=4MiB".into(), "--entry-max=2MiB".into()];
-    Deployment::separate(adapters).nodes(Options { flags, ..Options::default() }).start().await.unwrap()
+    Deployment::separate(adapters).nodes(small()).start().await.unwrap()
+}
+
+/// Small segments, because each start and each opening of a retired log reads them to their end.
+fn small() -> Options {
+    Options { flags: vec!["--segment-size=4MiB".into(), "--entry-max=2MiB".into()], ..Options::default() }
+}
+
+/// Waits until the newest moment of the archive has this number of keys.
+async fn wait_archived(deployment: &Deployment, keys: usize) {
+    let mut newest = tool(deployment, &["restore", "--file=unused", "--dry-run", "--from", &deployment.archive()]);
+    let has_keys = |printed: String| printed.contains(&format!(" {keys} keys"));
+    wait_until("the keys are archived", async || run(&mut newest).is_ok_and(has_keys)).await;
 }
 
 /// Waits until a node has synced all that the journal holds now.
@@ -271,9 +467,9 @@ fn tool(deployment: &Deployment, args: &[&str]) -> Command {
     deployment.tool("etcd-adapter", &[args, &["--work-dir", &deployment.path("")]].concat())
 }
 
-/// Starts a rebuild with all adapters' addresses, and with a short wait unless it has its own.
-fn rebuild(deployment: &Deployment, flags: &[&str]) -> Running {
-    let mut command = tool(deployment, &["rebuild", "--endpoints", &deployment.endpoints().join(",")]);
+/// Starts a recovery with all adapters' addresses, and with a short wait unless it has its own.
+fn recover(deployment: &Deployment, flags: &[&str]) -> Running {
+    let mut command = tool(deployment, &["recover", "--yes", "--endpoints", &deployment.endpoints().join(",")]);
     command.args(flags).args((!flags.iter().any(|flag| flag.starts_with("--wait"))).then_some(SHORT_WAIT));
     deployment.spawn(command).unwrap()
 }

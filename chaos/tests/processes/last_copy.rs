@@ -1,13 +1,13 @@
 //! An adapter's store may be the last copy of the data. The adapter never replaces it by an empty or an older state,
 //! hands it out as a snapshot, and follows only a journal that was published as the replacement of its own.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
 use etcd_replica::boot::{Directory, read_stopped};
 use etcd_replica::env::DataDirectory;
-use local_cluster::{Adapter, Cluster, Deployment, Options, run};
+use local_cluster::{Adapter, Deployment, Options, run};
 use proto::etcd::auth_client::AuthClient;
 use proto::etcd::cluster_client::ClusterClient;
 use proto::etcd::maintenance_client::MaintenanceClient;
@@ -18,8 +18,8 @@ use crate::support::{TIMEOUT, metric_value, wait_until};
 
 const VALUE: &str = "a value that only one store still holds";
 
-/// One node is enough, because these tests lose all nodes at once. Its segments are small, because a restart and a
-/// salvage read them to their end.
+/// One node is enough, because these tests lose all nodes at once. Its segments are small, because a restart
+/// reads them to their end.
 fn one_node() -> Options {
     let flags = vec!["--segment-size=4MiB".into(), "--entry-max=2MiB".into()];
     Options { nodes: Some(1), flags, ..Options::default() }
@@ -93,7 +93,7 @@ async fn the_last_copy_is_kept_and_handed_out_after_all_disks_are_lost() {
     cluster.node(0).wipe().unwrap();
     cluster.node(0).start().unwrap();
     adapter.start().unwrap();
-    wait_unready(adapter, "cannot-continue", "etcd-adapter restore").await;
+    wait_unready(adapter, "cannot-continue", "etcd-adapter recover").await;
     assert_snapshot_for_root_only(adapter).await;
     let hash = ["hash", "--endpoints", &adapter.endpoint().to_string(), "--user=root:secret"];
     assert!(run(&mut deployment.tool("etcd-adapter", &hash)).unwrap().contains("\"revision\":2"));
@@ -154,17 +154,9 @@ async fn an_adapter_without_its_store_refuses_an_older_journal() {
     adapter.wait_ready().await.unwrap();
 }
 
-/// Copies the node's data directory while the node is paused. The copy is a survivor that falls behind.
-fn survivor(cluster: &Cluster) -> PathBuf {
-    let (node, copy) = (cluster.node(0), cluster.dir().join("survivor"));
-    node.pause();
-    assert!(Command::new("cp").arg("-a").arg(node.dir()).arg(&copy).status().unwrap().success());
-    node.resume();
-    copy
-}
-
-fn salvage(dir: &Path, onto: &Deployment, flags: &[&str]) {
-    run(onto.tool("journal", &["salvage"]).arg(dir).args(flags)).unwrap();
+fn restore(snapshot: &str, onto: &Deployment) {
+    run(&mut onto.tool("etcd-adapter", &["restore", "--replace", "--from", snapshot, "--work-dir", &onto.path("")]))
+        .unwrap();
 }
 
 /// Waits until the adapter accepts a write with a revision above `above`. Returns that revision.
@@ -189,7 +181,9 @@ async fn adapters_follow_a_replacement_and_never_go_back() {
     deployment.iter().for_each(|adapter| adapter.set_flag("journal-endpoints", &both));
     deployment.start().await.unwrap();
     running.client().put("early", "x").await.unwrap();
-    let survivor = survivor(old);
+    let snapshot = deployment.path("snapshot.db");
+    run(&mut deployment.tool("etcd-adapter", &["restore", "--from", &running.client_url(), "--file", &snapshot]))
+        .unwrap();
     wait_until("the adapter writes again", async || running.client().put("late", VALUE).await.is_ok()).await;
     let (_, late) = running.client().get("late").await.unwrap().unwrap();
     let in_use = read_stopped(&running.data_dir()).map(drop).unwrap_err();
@@ -199,7 +193,7 @@ async fn adapters_follow_a_replacement_and_never_go_back() {
     old.node(0).kill9();
 
     replacement.start().await.unwrap();
-    salvage(&survivor, &replacement, &[]);
+    restore(&snapshot, &replacement);
     let process = running.child("child");
     forgotten.start().unwrap();
     for adapter in [&running, &forgotten] {
@@ -223,7 +217,7 @@ async fn adapters_follow_a_replacement_and_never_go_back() {
     let revision = wait_raised(&running, 1_000_000_000).await;
 
     // A replacement on the same node closes the journal under the running adapter.
-    salvage(&survivor, &replacement, &["--replace"]);
+    restore(&snapshot, &replacement);
     wait_raised(&running, revision + 100).await;
 }
 

@@ -1,4 +1,4 @@
-//! Two of the journal's three nodes are lost permanently, and the third cannot continue alone. The journal is restored
+//! Two of the journal's three nodes are lost permanently, and the third cannot continue alone. The journal is recovered
 //! from the third node's data directory into a new cluster.
 
 use std::collections::BTreeMap;
@@ -11,11 +11,11 @@ use proto::etcd::RangeRequest;
 
 use crate::support::wait_until;
 
-/// The test trims the old journal first. The restored journal therefore lacks the early entries, and the new adapter
-/// must start from a checkpoint that was restored with the journal. Existing keys keep their revisions, and new writes
+/// The test trims the old journal first. The node therefore lacks the early entries, and the recovery
+/// must start from a checkpoint in its directory. Existing keys keep their revisions, and new writes
 /// get far higher revisions. The cluster id that clients see stays the same.
 #[tokio::test]
-async fn a_restored_journal_keeps_all_revisions() {
+async fn a_recovered_journal_keeps_all_revisions() {
     let lost = Deployment::separate(1).flags(["--checkpoint-tail-bytes=20000"]).start().await.unwrap();
     let (mut client, cluster) = (lost.client(0), lost.cluster());
     let mut written = BTreeMap::new();
@@ -31,10 +31,8 @@ async fn a_restored_journal_keeps_all_revisions() {
         written.insert(key, (Bytes::from(value), revision));
     }
     let journal = cluster.journal("kubernetes").await.unwrap();
-    // This test needs a restored journal that begins above position 1. `journal salvage` lets the new journal begin up
-    // to 64 positions before the old journal's start. So write until the old journal is trimmed well beyond position
-    // 64.
-    // That may take three checkpoints, each up to 15 seconds after the one before, so wait in two steps.
+    // Write until the old journal is trimmed. That may take three checkpoints, each up to 15 seconds after the one
+    // before, so wait in two steps.
     for start in [1, 100] {
         wait_until("the journal is trimmed", async || {
             client.put("filler", vec![0_u8; 8 << 10]).await.unwrap();
@@ -52,7 +50,10 @@ async fn a_restored_journal_keeps_all_revisions() {
     cluster.nodes().iter().for_each(|node| node.kill9());
 
     let mut new = Deployment::separate(0).start().await.unwrap();
-    run(new.tool("journal", &["salvage"]).arg(cluster.node(2).dir())).unwrap();
+    let refused = run(new.tool("journal", &["salvage"]).arg(cluster.node(2).dir())).unwrap_err();
+    assert!(refused.contains("run `etcd-adapter recover"), "{refused}");
+    let flags = ["recover", "--yes", "--gone=a1", "--wait=0s", "--work-dir", &new.path("")];
+    run(new.tool("etcd-adapter", &flags).arg(cluster.node(2).dir())).unwrap();
     let journal = new.cluster().journal("kubernetes").await.unwrap();
     assert!(journal.describe().await.unwrap().start > Position(1));
 

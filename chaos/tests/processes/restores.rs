@@ -17,7 +17,7 @@ use crate::support::{lose_disks, put, serves, wait_archiver_metric, wait_until};
 /// A dropped future sends no further request, like a killed process. Each round lets the restore go further.
 #[tokio::test]
 async fn a_killed_restore_is_invisible_and_can_be_run_again() {
-    let deployment = start(1, 1).await;
+    let deployment = start().await;
     put(&deployment[0], "kept").await;
     let (name, cluster) = ("kubernetes".parse().unwrap(), deployment.cluster());
     let old = Arc::new(cluster.client().unwrap().journal(&name).await.unwrap());
@@ -74,7 +74,7 @@ async fn the_work_directory_of_a_killed_command_is_deleted() {
     let waiting = Process::spawn(waiting, &logs.path().join("log")).unwrap();
     let _connection = silent.accept().unwrap();
     let other = || run(&mut command(&["restore", "--from=http://127.0.0.1:1", "--file=unused", "--dry-run", &work]));
-    assert!(other().unwrap_err().contains("no adapter could be asked"));
+    assert!(other().unwrap_err().contains("could not be asked"));
     assert_eq!(count(), 1, "the directory of a running command stays");
     drop(waiting);
     assert_eq!(count(), 1);
@@ -82,40 +82,10 @@ async fn the_work_directory_of_a_killed_command_is_deleted() {
     assert_eq!(count(), 0);
 }
 
-/// The remaining node and the second adapter both lack the last writes.
-#[tokio::test]
-async fn a_lost_majority_loses_no_write_that_an_adapter_holds() {
-    let deployment = start(3, 2).await;
-    let [furthest, behind] = &deployment[..] else { unreachable!() };
-    put(&deployment[0], "early").await;
-    serves(behind, &["early"], &[]).await;
-    behind.stop().await.unwrap();
-    deployment.cluster().node(2).kill9();
-    put(&deployment[0], "late").await;
-    lose_all_nodes(&deployment).await;
-    behind.start().unwrap();
-
-    let (furthest_url, behind_url) = (furthest.client_url(), behind.client_url());
-    let answers = async || run_restore(&deployment, &behind_url, &["--file=unused", "--dry-run"]).is_ok();
-    wait_until("the second adapter hands out its store", answers).await;
-    let from = format!("{furthest_url},{behind_url},http://127.0.0.1:1");
-    let printed = run_restore(&deployment, &from, &["--replace"]).unwrap();
-    for expected in [
-        &format!("Source: the adapter {furthest_url}."),
-        "May be lost: the last writes that were acknowledged by http://127.0.0.1:1.",
-        "so it could not be closed",
-    ] {
-        assert!(printed.contains(expected), "{printed}");
-    }
-    for adapter in [furthest, behind] {
-        serves(adapter, &["early", "late"], &[]).await;
-    }
-}
-
 /// The adapter is killed before it flushes its store again.
 #[tokio::test]
 async fn a_restore_says_that_a_killed_adapters_store_lacks_writes() {
-    let deployment = start(1, 1).await;
+    let deployment = start().await;
     let (adapter, dry_run) = (&deployment[0], ["--file=unused", "--dry-run"]);
     let dir = adapter.data_dir().display().to_string();
     put(&deployment[0], "flushed").await;
@@ -138,7 +108,7 @@ async fn a_restore_says_that_a_killed_adapters_store_lacks_writes() {
 /// Both restores go onto new nodes, so the two journals have the same lineage, the same id and the same positions.
 #[tokio::test]
 async fn two_restores_of_one_source_do_not_splice_in_the_archive() {
-    let deployment = start(1, 1).await;
+    let deployment = start().await;
     let (_archiver, adapter) = (start_archiver(&deployment), &deployment[0]);
     put(&deployment[0], "kept").await;
     let snapshot = deployment.path("snapshot.db");
@@ -163,7 +133,7 @@ async fn two_restores_of_one_source_do_not_splice_in_the_archive() {
 
 #[tokio::test]
 async fn the_archiver_follows_a_replacement_but_not_a_created_journal() {
-    let deployment = start(1, 1).await;
+    let deployment = start().await;
     let (archiver, adapter) = (start_archiver(&deployment), &deployment[0]);
     put(&deployment[0], "kept").await;
     archived(&deployment, 1, &[]).await;
@@ -180,7 +150,9 @@ async fn the_archiver_follows_a_replacement_but_not_a_created_journal() {
             .contains("--journal kubernetes")
     );
     let node = deployment.cluster().node(0).dir().display().to_string();
-    assert!(run_restore(&deployment, &node, &["--replace"]).unwrap_err().contains("journal salvage"));
+    assert!(run_restore(&deployment, &node, &["--replace"]).unwrap_err().contains("etcd-adapter recover"));
+    let two = format!("{0},{0}", adapter.client_url());
+    assert!(run_restore(&deployment, &two, &["--replace"]).unwrap_err().contains("--from takes one source"));
     for flags in [&["--replace", "--dry-run"][..], &["--replace"]] {
         serves(adapter, &["undone"], &[]).await;
         let printed = run_restore(&deployment, &snapshot, flags).unwrap();
@@ -208,9 +180,9 @@ async fn the_archiver_follows_a_replacement_but_not_a_created_journal() {
     archived(&deployment, 4, &[]).await;
 }
 
-async fn start(nodes: usize, adapters: usize) -> Deployment {
-    let options = Options { nodes: Some(nodes), ..Options::default() };
-    Deployment::separate(adapters).nodes(options).start().await.unwrap()
+async fn start() -> Deployment {
+    let options = Options { nodes: Some(1), ..Options::default() };
+    Deployment::separate(1).nodes(options).start().await.unwrap()
 }
 
 fn run_restore(deployment: &Deployment, from: &str, flags: &[&str]) -> Result<String, String> {

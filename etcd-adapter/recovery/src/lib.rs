@@ -3,7 +3,7 @@
 //!
 //! [`transfer`] moves a whole state between etcd's files and journals. The [`archive`] keeps a journal's history, and
 //! [`restore`] goes back to one moment of it, or to another copy. A [`rehearsal`] tries a new release on the entries of
-//! an archive or a journal. [`recover`] brings a journal back after a lost majority, from the furthest copy.
+//! an archive or a journal. [`recover`] brings a journal back after a lost majority or a fork, from the furthest copy.
 //!
 //! Imports go one way: `recover, rehearsal → restore → archive, transfer`.
 

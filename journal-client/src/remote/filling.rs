@@ -143,8 +143,9 @@ impl Filling {
         self.publish_with(None).await
     }
 
-    /// Publishes the journal of a recovery, and records in the same command which lost clusters this cluster supersedes.
-    /// Never closes a journal: one that has the name comes from another recovery, and may have acknowledged writes since.
+    /// Publishes the journal of a recovery, and records in the same command which lost clusters this cluster
+    /// supersedes. Never closes a journal: one that has the name comes from another recovery, and may have acknowledged
+    /// writes since.
     pub async fn publish_superseding(self, superseded: wire::Superseded) -> Result<Published, Error> {
         if let Some(holder) = &self.closes {
             return Err(Refusal::new(Reason::Exists, format!("the journal `{}` exists", holder.name)).into());

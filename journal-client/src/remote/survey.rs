@@ -1,5 +1,5 @@
-//! The evidence that a cluster has lost its majority for good. A recovery and each node that it retires judge by the same
-//! functions, each from a survey of its own.
+//! The evidence that a cluster has lost its majority for good. A recovery and each node that it retires judge by the
+//! same functions, each from a survey of its own.
 //!
 //! Silence is never evidence. A voter counts as lost only if a node of its name answers at its address with another
 //! node id, which means that the voter's data directory is not there any more, or if the operator has given it up.
@@ -83,8 +83,8 @@ impl Survey {
     }
 
     /// The voters whose data is gone, if the cluster can never have a majority without that data, and a new cluster can
-    /// be formed. Otherwise says what is missing. Voters that have retired count against the majority, but are not
-    /// returned, because their data is accounted for.
+    /// be formed. Otherwise says what is missing. Voters that have retired or are forked count against the majority,
+    /// but are not returned, because their data is accounted for.
     pub fn lost_voters(&self, cluster_id: &str) -> Result<Vec<NamedNode>, String> {
         let members = self.membership(cluster_id).ok_or(format!("no node that answers knows cluster {cluster_id}"))?;
         if let Some(node) = members.nodes.iter().find(|node| Survey::is_etcd_member(&node.name)) {
@@ -139,6 +139,10 @@ impl Survey {
         self.answers().any(|(_, node)| node.node_id == node_id)
     }
 
+    fn is_forked(&self, node_id: u64) -> bool {
+        self.answers().any(|(_, node)| node.node_id == node_id && node.fork.is_some())
+    }
+
     fn has_retired(&self, node_id: u64) -> bool {
         self.retired().iter().any(|(_, directory)| directory.node_id == node_id)
     }
@@ -169,6 +173,8 @@ impl Survey {
         for node in &members.nodes {
             let votes = sets().any(|set| set.contains(&node.node_id));
             match self.at(node) {
+                // A forked node never takes part in its cluster again.
+                _ if self.is_forked(node.node_id) => gone.extend(votes.then_some(node)),
                 _ if self.has_answered(node.node_id) => others.push(format!("{} has its data", node.name)),
                 Ok(_) => gone.extend(votes.then_some(node)),
                 Err(_) if self.is_gone(&node.name, &node.address) => gone.extend(votes.then_some(node)),
@@ -186,7 +192,8 @@ impl Survey {
         if !sets().any(is_lost) || sets().any(|set| 2 * silent.len() > set.len()) {
             return Err(format!("a majority of the voters may still have its data: {}", others.join("; ")));
         }
-        Ok(gone.into_iter().filter(|voter| !self.has_retired(voter.node_id)).cloned().collect())
+        let is_accounted_for = |node_id| self.has_retired(node_id) || self.is_forked(node_id);
+        Ok(gone.into_iter().filter(|voter| !is_accounted_for(voter.node_id)).cloned().collect())
     }
 
     fn unasked(&self) -> Vec<String> {
@@ -246,6 +253,8 @@ mod tests {
     fn a_majority_is_lost_before_and_after_the_survivor_retires() {
         assert_eq!(lost([empty(11), empty(12), survivor()]), Ok(vec![1, 2]));
         assert_eq!(lost([empty(11), empty(12), retired(survivor())]), Ok(vec![1, 2]));
+        let forked = NodeStatus { fork: Some(Default::default()), ..old(1, 0, &[&[1, 2, 3]]) };
+        assert_eq!(lost([forked, empty(12), survivor()]), Ok(vec![2]));
         assert_eq!(lost([old(11, 0, &[&[1, 2, 3]]), empty(12), survivor()]), Ok(vec![1, 2]), "11 was admitted");
         assert_eq!(lost([empty(11), empty(12), old(3, 2, &[&[1, 2, 3], &[1, 3, 4]])]), Ok(vec![1, 2]));
     }

@@ -1,5 +1,5 @@
-//! The node's part in a recovery after a lost majority. A node retires (see [`crate::identity::retired`]) for one of three
-//! reasons:
+//! The node's part in a recovery after a lost majority. A node retires (see [`crate::identity::retired`]) for one of
+//! three reasons:
 //!
 //! - **It is quarantined or forked**, and [`super::forks`] finds that its data may be set aside.
 //! - **An administrator asks**, and the node's own [`Survey`] shows that the majority is lost. The check does not rely

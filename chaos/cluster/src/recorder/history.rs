@@ -88,8 +88,8 @@ pub struct History {
     /// For each watcher, the last revision that it has received.
     pub watched: Vec<i64>,
     pub violations: Vec<String>,
-    /// See [`super::Workload::is_rebuilt`].
-    pub is_rebuilt: bool,
+    /// See [`super::Workload::is_recovered`].
+    pub is_recovered: bool,
     /// The put of each known revision. `None` stands for a write of another client.
     revisions: HashMap<i64, Option<usize>>,
     keys: BTreeMap<usize, Key>,
@@ -147,7 +147,7 @@ impl History {
         if self.puts.get(seen.number).is_none_or(|put| put.key != seen.key) {
             return self.violations.push(format!("a key has a value that was not sent for it: {seen:?}"));
         }
-        if seen.version > self.keys[&seen.key].sent && !self.is_rebuilt {
+        if seen.version > self.keys[&seen.key].sent && !self.is_recovered {
             self.violations.push(format!("a key was changed more often than puts were sent for it: {seen:?}"));
         }
         self.learn(seen.revision, Some(seen.number));

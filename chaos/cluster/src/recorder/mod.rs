@@ -51,9 +51,9 @@ pub struct Workload {
     /// One watcher begins at each of these servers, and resumes at any of them. Watchers begin at the first revision,
     /// so the test may compact only what [`Recorder::check_so_far`] has covered. Each revision must change one key.
     pub watchers: Vec<Server>,
-    /// Whether the journal may be rebuilt meanwhile. A rebuild writes a key again if no adapter has seen its last put,
-    /// so the number of a key's changes is not checked.
-    pub is_rebuilt: bool,
+    /// Whether the journal may be recovered meanwhile. A recovery writes a key again if no adapter has seen its last
+    /// put, so the number of a key's changes is not checked.
+    pub is_recovered: bool,
 }
 
 impl Default for Workload {
@@ -66,7 +66,7 @@ impl Default for Workload {
             keys: None,
             readers: Vec::new(),
             watchers: Vec::new(),
-            is_rebuilt: false,
+            is_recovered: false,
         }
     }
 }
@@ -85,7 +85,7 @@ impl Recorder {
     pub fn start(servers: &[Server], workload: Workload) -> Recorder {
         let mut history = History::default();
         // An empty cluster has revision 1.
-        (history.watched, history.is_rebuilt) = (vec![1; workload.watchers.len()], workload.is_rebuilt);
+        (history.watched, history.is_recovered) = (vec![1; workload.watchers.len()], workload.is_recovered);
         let shared = Arc::new(Shared {
             prefix: format!("recorder-{:08x}/", rand::random::<u32>()),
             readers: workload.readers.iter().map(Server::client).collect(),

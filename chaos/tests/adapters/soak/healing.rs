@@ -1,7 +1,7 @@
 //! Real processes lose disks, machines and zones, and get no command. They run with the waits of production, so a round
 //! takes minutes. After each fault the cluster must heal by itself, with every acknowledged write.
 //!
-//! Adapters fail only with their zone, which the cluster survives. So no rebuild has an excuse for a loss.
+//! Adapters fail only with their zone, which the cluster survives. So no recovery has an excuse for a loss.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -24,7 +24,7 @@ const VOTERS: usize = 3;
 const ADAPTERS: usize = 2;
 /// The pause between two writes of a client. There is one client for each adapter.
 const WRITE_EVERY: Duration = Duration::from_millis(200);
-/// The hang guard for healing. It covers two rebuilds, and the backoff of a name that is admitted for the fifth time.
+/// The hang guard for healing. It covers two recoveries, and the backoff of a name that is admitted for the fifth time.
 const HEALS_WITHIN: Duration = Duration::from_secs(1800);
 
 #[derive(Debug, Clone, Copy)]
@@ -36,7 +36,7 @@ enum Fault {
     /// Two voters lose their disks, while the third is down. The archiver is killed during the wait.
     LoseMajority,
     LoseAllDisks,
-    /// The volumes of two voters are missing, and return before or after the rebuild.
+    /// The volumes of two voters are missing, and return before or after the recovery.
     MissVolumes,
 }
 
@@ -53,7 +53,7 @@ async fn a_cluster_heals_without_a_command() {
     install(cluster).await;
     let mut archiver = start_archiver(&deployment);
     let workload =
-        Workload { pause: WRITE_EVERY, timeout: TIMEOUT, value_bytes: 200, is_rebuilt: true, ..Workload::default() };
+        Workload { pause: WRITE_EVERY, timeout: TIMEOUT, value_bytes: 200, is_recovered: true, ..Workload::default() };
     let (recorder, mut random) = (Recorder::start(&deployment, workload), StdRng::seed_from_u64(seed));
 
     let (began, mut rounds, mut faults) = (Instant::now(), 0, Vec::new());

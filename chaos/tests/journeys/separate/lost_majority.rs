@@ -7,7 +7,7 @@ use super::{Journey, assert_has, on_each};
 const KILL: &str = "systemctl kill --signal=KILL journal-server; systemctl stop journal-server";
 const WIPE: &str = "rm -rf /var/lib/journal";
 const START: &str = "systemctl start journal-server";
-const NOT_POSSIBLE: &str = "If a rebuild is not possible";
+const NOTHING_LOST: &str = "no known adapter acknowledged more";
 
 impl Journey {
     pub async fn lose_a_majority_that_comes_back(&self) {
@@ -35,22 +35,33 @@ impl Journey {
         self.on_all(START).await;
     }
 
-    pub async fn rebuild_by_hand(&self) {
+    /// The plan is printed on the operator's machine, which knows no adapter.
+    pub async fn recover_by_hand(&self) {
         self.lose_two_disks('d').await;
-        let rebuild = self.lost_majority.block("If their disks are gone for good", "etcd-adapter rebuild");
-        let printed = self.operator.replacing("--fence true", "--fence true --wait 0s").run(&rebuild).await.unwrap();
-        assert_has(&printed, "no known adapter acknowledged more");
+        let look = self.lost_majority.block("Recover", "prod\n");
+        let printed = self.operator.run(&format!("{} || echo exit code $?", look.trim())).await.unwrap();
+        for expected in ["- the node c (", "- the archive ends", "- the adapter cp3 (", NOTHING_LOST, "exit code 3"] {
+            assert_has(&printed, expected);
+        }
+        self.recover_on_cp1().await;
         self.nothing_is_lost("abd").await;
     }
 
-    pub async fn let_the_archiver_rebuild(&self) {
+    /// Recovers without an archive, and with no address but those in the machine's own settings.
+    async fn recover_on_cp1(&self) {
+        let recover = self.lost_majority.block("Recover", "--yes").replace("s3://backup/prod", "--wait 0s");
+        let printed = self.operator_on(0).after("unset JOURNAL_ENDPOINTS").run(&recover).await.unwrap();
+        assert_has(&printed, NOTHING_LOST);
+    }
+
+    pub async fn let_the_archiver_recover(&self) {
         let shell = self.own.shell().replacing("--fence true", "--fence true --wait 0s");
-        shell.run(&self.lost_majority.block("Let the archiver rebuild", "--fence")).await.unwrap();
+        shell.run(&self.backup.block("Let the archiver recover", "--fence")).await.unwrap();
         self.wait_sound().await;
         self.lose_two_disks('e').await;
-        shell.until("grep 'no known adapter acknowledged more' /var/log/etcd-archiver.log").await.unwrap();
+        shell.until(&format!("grep '{NOTHING_LOST}' /var/log/etcd-archiver.log")).await.unwrap();
         self.nothing_is_lost("abde").await;
-        // The next steps are for an operator whose archiver does not rebuild.
+        // The next steps are for an operator whose archiver does not recover.
         let undo = "sed -i 's/ --fence.*//' /etc/etcd-archiver/environment; systemctl restart etcd-archiver";
         self.own.shell().run(undo).await.unwrap();
     }
@@ -58,43 +69,31 @@ impl Journey {
     /// Stops all nodes, and starts new ones. The third machine sets its data aside, and the others lose theirs.
     async fn start_new_nodes(&self) {
         self.on_all("systemctl stop journal-server; rm -rf /var/lib/journal.old").await;
-        self.hosts[2].run(&self.lost_majority.block(NOT_POSSIBLE, "mv ")).await.unwrap();
+        self.hosts[2].run("mv /var/lib/journal /var/lib/journal.old").await.unwrap();
         self.on_all(&format!("{WIPE}; {START}")).await;
         self.wait_ready(7401).await;
     }
 
     pub async fn a_restore_without_nodes_says_what_to_do(&self) {
-        let restore = self.lost_majority.block(NOT_POSSIBLE, "--from https://");
+        let restore = "etcd-adapter restore --replace --from https://10.0.0.11:2379";
         let refused =
-            self.operator.after(&format!("PATH={RELEASE}/bin JOURNAL_ENDPOINTS=10.0.0.21:7400")).run(&restore).await;
-        assert_has(&refused.unwrap_err().to_string(), "start new nodes");
+            self.operator.after(&format!("PATH={RELEASE}/bin JOURNAL_ENDPOINTS=10.0.0.21:7400")).run(restore).await;
+        assert_has(&refused.unwrap_err().to_string(), "etcd-adapter recover");
     }
 
-    pub async fn restore_from_running_adapters(&self) {
-        let restore = self.lost_majority.block(NOT_POSSIBLE, "--from https://");
+    pub async fn recover_from_the_adapters_alone(&self) {
         self.on_all(KILL).await;
         self.start_new_nodes().await;
-        let printed = self.operator.run(&restore).await.unwrap();
-        assert!(printed.contains("could not be closed") && !printed.contains("could not be asked"), "{printed}");
+        self.recover_on_cp1().await;
         self.nothing_is_lost("abde").await;
     }
 
-    pub async fn restore_from_a_store(&mut self) {
-        self.start_api_servers().await;
-        self.stop_api_servers().await;
+    pub async fn recover_from_directories(&self) {
         self.on_all("systemctl stop etcd-adapter").await;
         self.start_new_nodes().await;
-        self.operator_on(0).run(&self.lost_majority.block(NOT_POSSIBLE, "--from /run")).await.unwrap();
-        self.on_all("systemctl start etcd-adapter").await;
-        self.nothing_is_lost("abde").await;
-    }
-
-    pub async fn salvage_a_node(&self) {
-        self.on_all("systemctl stop etcd-adapter; find /run/etcd-adapter -mindepth 1 -delete").await;
-        self.wait_sound().await;
-        self.start_new_nodes().await;
-        let salvage = self.lost_majority.block("If no store is left, and for other journals", "journal salvage");
-        self.operator_on(2).run(&salvage).await.unwrap();
+        let recover = self.lost_majority.block("If a machine is silent", "--gone").replace("--yes", "--yes --wait 0s");
+        let printed = self.operator_on(2).run(&recover).await.unwrap();
+        ["- /var/lib/journal.old ends", "- /run/etcd-adapter ends"].iter().for_each(|copy| assert_has(&printed, copy));
         self.on_all("systemctl start etcd-adapter").await;
         self.nothing_is_lost("abde").await;
     }

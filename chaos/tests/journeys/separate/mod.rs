@@ -43,14 +43,13 @@ async fn the_separate_shape_works_as_its_pages_say() {
     journey.restore_a_moment().await;
     journey.restore_the_snapshot_and_undo_that().await;
 
-    journey.record(Workload { is_rebuilt: true, ..Workload::default() }).await;
+    journey.record(Workload { is_recovered: true, ..Workload::default() }).await;
     journey.lose_a_majority_that_comes_back().await;
-    journey.rebuild_by_hand().await;
-    journey.let_the_archiver_rebuild().await;
+    journey.recover_by_hand().await;
+    journey.let_the_archiver_recover().await;
     journey.stop_api_servers().await;
-    journey.restore_from_running_adapters().await;
-    journey.restore_from_a_store().await;
-    journey.salvage_a_node().await;
+    journey.recover_from_the_adapters_alone().await;
+    journey.recover_from_directories().await;
     journey.the_archiver_has_followed().await;
 
     journey.leave_for_etcd_and_return().await;

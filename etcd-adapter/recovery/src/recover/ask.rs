@@ -5,12 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::future::join_all;
 use journal_client::transport::check_address;
 use journal_client::{Description, Error, NodeStatus, ReadJournal, Reason, RemoteJournal, RetiredJournal};
-use proto::Lineage;
+use proto::journal::Fork;
+use proto::{Lineage, Mark};
 use tokio::time::{Instant, timeout};
 
 use super::given::Held;
 use super::plan::works;
-use super::survey::{Archived, Known, Log, Place, Survey, group_on};
+use super::read::Compared;
+use super::survey::{Archived, Known, Log, Place, Survey, directory_of, group_on};
 use super::{LONG, Mode, Recoverer};
 use crate::archive::moment::Moment;
 use crate::archive::store::Archive;
@@ -73,19 +75,63 @@ impl Recoverer {
         let serving = self.serving(|cluster| works(&survey, cluster) || self.has_voters(&survey, cluster)).await;
         survey.serving = serving.as_ref().map(|(_, description)| description.clone());
         self.open_logs(&mut survey, seen).await?;
-        let closed = survey.closed().find_map(|log| seen.logs.get(&log.place));
-        let compared = match (&serving, closed) {
-            (Some((journal, description)), _) => self.compare(journal, description, &survey, seen).await,
-            (None, Some(log)) => self.compare(log, log.description(), &survey, seen).await,
-            (None, None) => Ok(Vec::new()),
-        };
-        // A failed comparison proves nothing.
-        for it in compared.unwrap_or_default().into_iter().filter(|it| !it.is_equal) {
-            seen.forked.insert(it.place, format!("it differs from the journal below {}", it.end));
-        }
+        self.find_forks(serving, &survey, seen).await;
         survey.forked.clone_from(&seen.forked);
         self.site.on_survey(&mut survey);
         Ok(survey)
+    }
+
+    /// Compares the copies with the working journal, or with a closed one, or else the logs with each other. A
+    /// comparison that fails proves nothing.
+    async fn find_forks(&self, serving: Option<(RemoteJournal, Description)>, survey: &Survey, seen: &mut Seen) {
+        let differing =
+            |compared: anyhow::Result<Vec<Compared>>| compared.into_iter().flatten().filter(|it| !it.is_equal);
+        let of_journal = |it: Compared| (it.place, format!("it differs from the journal below position {}", it.end));
+        let latest = survey.logs.iter().max_by_key(|log| (log.description.generation, log.description.term));
+        let mut forked = Vec::new();
+        if let Some((journal, description)) = &serving {
+            forked.extend(differing(self.compare(journal, description, survey, seen).await).map(of_journal));
+            // A mark can be compared even if its entry is trimmed.
+            for (place, mark) in self.marks(survey, description).await {
+                let reader = journal.cluster().journal_with_id(description.id);
+                reader.remember(mark);
+                let checked = timeout(self.timeout, reader.check_tail()).await;
+                forked.extend(
+                    checked.ok().and_then(Result::err).filter(Error::is_fork).map(|it| (place, it.to_string())),
+                );
+            }
+        } else if let Some(log) = survey.closed().find_map(|log| seen.logs.get(&log.place)) {
+            forked.extend(differing(self.compare(log, log.description(), survey, seen).await).map(of_journal));
+        } else if let Some(latest) = latest.filter(|it| survey.logs_of(it.description.identity()).count() > 1)
+            && let Some(log) = seen.logs.get(&latest.place)
+        {
+            // Leave out the archive, because an outage may last long, and object stores charge for each request.
+            let logs = Survey { logs: survey.logs.clone(), ..Survey::default() };
+            let compared = self.compare(log, log.description(), &logs, seen).await;
+            for Compared { place, end, .. } in differing(compared).filter(|it| it.end <= latest.committed) {
+                forked.push((latest.place.clone(), format!("it differs from {place} below position {end}")));
+                forked.push((place, format!("it differs from {} below position {end}", latest.place)));
+            }
+        }
+        for (address, node) in survey.answers() {
+            let why = |fork: &Fork| format!("its `{}` differs from position {} on", fork.journal, fork.position);
+            forked.extend(node.fork.as_ref().map(|fork| (Place::running(address, node), why(fork))));
+        }
+        seen.forked.extend(forked);
+    }
+
+    /// The marks of the archive and of the given stores, as far as they belong to this journal.
+    async fn marks(&self, survey: &Survey, journal: &Description) -> Vec<(Place, Mark)> {
+        let is_of_journal = |place: &Place| survey.witnesses(journal.identity()).any(|(other, _)| other == *place);
+        let given = self.given.iter().filter(|it| is_of_journal(&it.place));
+        let mut marks: Vec<_> = given.filter_map(|it| Some((it.place.clone(), it.mark?))).collect();
+        let part = survey.archive_of(journal.identity()).and_then(|it| it.last.as_ref());
+        if let Some((archive, part)) = self.archive.as_ref().zip(part)
+            && let Ok(Ok(runs)) = timeout(self.timeout, archive.read(part)).await
+        {
+            marks.extend(runs.last().and_then(|run| run.mark).map(|mark| (Place::Archive, mark)));
+        }
+        marks
     }
 
     /// Whether a majority of the journal's voters answers. The journal may then work even without the catalogue.
@@ -115,15 +161,17 @@ impl Recoverer {
     async fn open_logs(&self, survey: &mut Survey, seen: &mut Seen) -> Result<(), Blocked> {
         let (admin, mut opened) = (self.cluster.admin(), Vec::new());
         for (address, node) in survey.answers() {
-            let running = Place::running(address, node);
-            if let (Place::Log { directory, .. }, Some(_)) = (&running, group_on(node, self.name.as_str())) {
+            let (running, own) = (Place::running(address, node), directory_of(node));
+            if group_on(node, self.name.as_str()).is_some() {
                 // A failure need not stop a recovery, because the log is opened again once its node has retired.
-                let log = timeout(self.timeout, admin.retired_journal(address, directory, &self.name)).await;
+                let log = timeout(self.timeout, admin.retired_journal(address, &own, &self.name)).await;
                 let log = log.unwrap_or_else(|_| Err(Error::Unavailable("no answer".into())));
-                opened.push((running, true, log));
+                opened.push((running, (true, false), log));
             }
             // A journal that works is later than those of retired directories, or has all that they hold.
-            for directory in node.retired.iter().filter(|_| survey.serving.is_none()).map(|it| it.name.clone()) {
+            let retired = node.retired.iter().filter(|_| survey.serving.is_none()).map(|it| it.name.clone());
+            // A forked node does not run on its data.
+            for directory in retired.chain(node.fork.as_ref().map(|_| own.clone())) {
                 let place =
                     Place::Log { name: node.name.clone(), address: address.into(), directory: directory.clone() };
                 let log = match seen.retired.get(&place) {
@@ -137,21 +185,28 @@ impl Recoverer {
                     Ok(_) => {}
                 }
                 seen.retired.insert(place.clone(), log.clone());
-                opened.push((place, false, log));
+                opened.push((place, (false, directory != own), log));
             }
         }
         for given in &self.given {
             if let Held::Log(log) = &given.held {
-                opened.push((given.place.clone(), false, Ok((**log).clone())));
+                opened.push((given.place.clone(), (false, false), Ok((**log).clone())));
             }
         }
         seen.logs.clear();
-        for (place, is_running, log) in opened {
+        for (place, (is_running, is_retired), log) in opened {
             match log {
                 Ok(log) => {
                     let (description, others) = (log.description().clone(), log.others().to_vec());
                     let committed = log.committed();
-                    survey.logs.push(Log { place: place.clone(), is_running, description, committed, others });
+                    survey.logs.push(Log {
+                        place: place.clone(),
+                        is_running,
+                        is_retired,
+                        description,
+                        committed,
+                        others,
+                    });
                     seen.logs.insert(place, log);
                 }
                 Err(Error::Refused(it)) if it.reason == Reason::NoSuchJournal => {}

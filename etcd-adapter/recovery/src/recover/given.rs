@@ -11,7 +11,7 @@ use etcd_replica::store::Store;
 use etcd_replica::summary::{Summary, known_adapters, member_names, reported_ms};
 use etcd_state::mvcc::State;
 use journal_client::{JournalIdentity, RetiredJournal};
-use proto::Position;
+use proto::{Mark, Position};
 
 use super::survey::Place;
 use crate::transfer::{Content, Source};
@@ -20,6 +20,8 @@ use crate::transfer::{Content, Source};
 pub struct Given {
     pub(super) place: Place,
     pub(super) held: Held,
+    /// Identifies the history of a store.
+    pub(super) mark: Option<Mark>,
 }
 
 pub(super) enum Held {
@@ -31,7 +33,7 @@ pub(super) enum Held {
 impl Given {
     /// The journal in the data directory of a stopped node.
     pub fn log(path: &str, log: RetiredJournal) -> Given {
-        Given { place: Place::Given(path.to_owned()), held: Held::Log(Box::new(log)) }
+        Given { place: Place::Given(path.to_owned()), held: Held::Log(Box::new(log)), mark: None }
     }
 
     /// The data directory of a stopped adapter, or a store that an adapter has set aside.
@@ -39,7 +41,8 @@ impl Given {
         let (journal, store, state) = read_stopped(dir)?;
         let record = Directory::below(dir).record()?.context("it has no record")?;
         let served = served::read(dir).filter(|(key, _)| *key == journal.key).map(|(_, position)| position);
-        Given::store(&dir.display().to_string(), record, (store, state), served)
+        let given = Given::store(&dir.display().to_string(), record, (store, state), served)?;
+        Ok(Given { mark: served::mark(dir, journal.key), ..given })
     }
 
     /// `served` is the served position in the store's data directory.
@@ -96,6 +99,6 @@ impl Given {
             time_ms: reported_ms(content.state()),
             ..summary
         };
-        Ok(Given { place: Place::Given(path.to_owned()), held: Held::State(Box::new((summary, content))) })
+        Ok(Given { place: Place::Given(path.to_owned()), held: Held::State(Box::new((summary, content))), mark: None })
     }
 }

@@ -102,11 +102,13 @@ pub fn plan(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Plan>, Bl
     // The working journal is in the history that continues, unless the operator has chosen a forked copy.
     let must_close = is_serving && survey.forked.keys().all(|place| !is_chosen(survey, orders, &old, place));
     let (is_lost, lost, step) = if works(survey, &old.cluster_id) {
+        // A leader claims its majority for a moment after it has lost it.
+        let is_led = has_leader(survey, &old.cluster_id) && survey.nodes.lost_voters(&old.cluster_id).is_err();
+        if orders.mode == Mode::Watch || !is_led {
+            return Err(Cause::HasLeader.because("a node of the old cluster has a leader, or has only just started"));
+        }
         if is_serving && survey.apart.is_empty() {
             return Ok(None);
-        }
-        if orders.mode == Mode::Watch || !has_leader(survey, &old.cluster_id) {
-            return Err(Cause::HasLeader.because("a node of the old cluster has a leader, or has only just started"));
         }
         (false, Vec::new(), if must_close { Step::Close } else { fill(survey, orders, &old.cluster_id)? })
     } else if orders.mode == Mode::Force {
@@ -187,7 +189,6 @@ fn fill(survey: &Survey, orders: &Orders<'_>, cluster_id: &str) -> Result<Step, 
     let nodes = survey.answers().filter(|(_, node)| node.cluster_id == cluster_id);
     let holders =
         nodes.filter_map(|(address, node)| Some((Place::running(address, node), Known::on(node, orders.name)?)));
-    let holders = holders.filter(|(place, _)| !survey.forked.contains_key(place));
     let holder = holders.map(|(_, it)| it.identity).max_by_key(|it| it.generation);
     let is_closed = survey.closed().any(|it| Some(it.description.identity()) == holder);
     let is_given_up = is_closed || survey.serving.is_some() && !survey.apart.is_empty();
@@ -271,8 +272,8 @@ fn history(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Known>, Bl
         let unclear =
             orders.continues.map(|text| format!(" `{text}` does not name exactly one copy: use its address."));
         return Err(Cause::Forked.because(format!(
-            "`{name}` has two histories. One is in {}. Another is in {}. Wipe none of them. Name a copy of the history \
-             that continues with `etcd-adapter recover --continue NAME`; the other is kept.{}",
+            "`{name}` has two histories. One is in {}. Another is in {}. Wipe none of them. Name the furthest copy \
+             of the history that continues with `etcd-adapter recover --continue NAME`; the other is kept.{}",
             main.reduce(|all, next| format!("{all}, {next}")).unwrap_or_else(|| "no copy that answers".into()),
             others.iter().map(with_reason).collect::<Vec<_>>().join("; and in "),
             unclear.unwrap_or_default(),

@@ -124,9 +124,9 @@ impl Recoverer {
         Ok((content, Chosen { verified: source.end, source, time_ms, known }))
     }
 
-    /// Replays a log. Its entries from `committed` on may be a deposed leader's. So the log must have the last committed
-    /// entries of the archive and the other logs, and its replay must pass through the state of each adapter. The
-    /// writes after all of these get new revisions.
+    /// Replays a log. Its entries from `committed` on may be a deposed leader's. So the log must have the last
+    /// committed entries of the archive and the other logs, and its replay must pass through the state of each adapter.
+    /// The writes after all of these get new revisions.
     async fn read_log(
         &self,
         source: Source,

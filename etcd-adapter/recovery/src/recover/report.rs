@@ -61,7 +61,8 @@ pub fn is_lossy(text: &str) -> bool {
 
 impl Report {
     /// `before` is the survey by which the source was chosen, and `now` the latest. An adapter counts as heard only if
-    /// it answers now, because the old majority may have returned to it meanwhile. `skipped` has the reasons why other sources were not used.
+    /// it answers now, because the old majority may have returned to it meanwhile. `skipped` has the reasons why other
+    /// sources were not used.
     pub fn new(
         old: JournalIdentity,
         chosen: &Chosen,
@@ -144,7 +145,7 @@ pub fn listing(survey: &Survey, journal: Option<JournalIdentity>, skipped: &BTre
     for log in &survey.logs {
         let Description { tail, term, .. } = log.description;
         let mut end = format!("{tail} in term {term}, committed up to {}", log.committed);
-        if let (Place::Log { directory, .. }, false) = (&log.place, log.is_running) {
+        if let (Place::Log { directory, .. }, true) = (&log.place, log.is_retired) {
             end += &format!(", in retired/{directory}");
         }
         lines.push(line(&log.place, log.description.identity(), end));

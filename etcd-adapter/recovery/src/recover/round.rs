@@ -151,6 +151,12 @@ impl Recoverer {
                 }
                 return self.read(outage, survey, plan.old.identity, source).await.map(|()| Round::Again);
             }
+            if mode != Mode::Force && survey.adapters.is_empty() && survey.expected.is_empty() && self.gone.is_empty() {
+                return Err(Cause::Fence.because(
+                    "no copy lists the adapters, which may hold the newest writes: name their addresses with \
+                     --endpoints, or give them up with --gone",
+                ));
+            }
             if mode != Mode::Watch
                 && !outage.has_shown
                 && let Some(outcome) = self.show(outage, &survey, &plan).await?
@@ -198,40 +204,45 @@ impl Recoverer {
         }
     }
 
-    /// Ends a recovery whose journal works. For an operator, the adapters must run on that journal, too.
+    /// Ends a recovery whose journal works. For an operator, the adapters and the nodes must run on it, too.
     async fn finish(&self, outage: &mut Outage, survey: &Survey) -> Result<Round, Blocked> {
         if let (Some(serving), Mode::Look | Mode::Act) = (&survey.serving, outage.mode) {
-            let has_published = outage.published.is_some();
-            let running = survey.summaries().filter(|(place, _)| matches!(place, Place::Adapter { .. }));
-            let behind = running.filter(|(_, it)| it.journal() != serving.identity() || !it.has_leader);
-            let restarting =
-                survey.missing().into_iter().filter(|it| has_published && outage.heard.contains_key(&it.0));
-            if let Some(name) = behind.map(|(_, it)| it.name.clone()).chain(restarting.map(|it| it.0)).next() {
-                return Err(Cause::Failed.because(format!(
-                    "the journal works, but the adapter {name} does not run on it yet. It may still be loading: see \
-                     its /readyz. If the nodes have new addresses, put them into its JOURNAL_ENDPOINTS, and restart it"
-                )));
-            }
             // An earlier run may have been interrupted before the old majority returned.
             if outage.mode == Mode::Act {
                 self.retire_strays(&Known::of(serving)).await;
+            }
+            self.end_forks(outage.mode, survey).await?;
+            let running: Vec<_> = survey.adapters.values().flatten().collect();
+            let behind = running.iter().filter(|it| it.journal() != serving.identity() || !it.has_leader);
+            // A silent adapter is no reason to wait, unless it restarts for the new journal, or none answers.
+            let is_awaited = |name: &String| running.is_empty() || outage.has_acted && outage.heard.contains_key(name);
+            let silent = survey.missing().into_iter().map(|(name, _)| name).filter(is_awaited);
+            if let Some(name) = behind.map(|it| it.name.clone()).chain(silent).next() {
+                return Err(Cause::Failed.because(format!(
+                    "the journal works, but the adapter {name} does not run on it yet. It may be stopped or still \
+                     loading: see its /readyz. If the nodes have new addresses, put them into its JOURNAL_ENDPOINTS"
+                )));
             }
         }
         Ok(Round::Done(outage.published.take().map_or(Outcome::Serving, Outcome::Recovered)))
     }
 
+    /// Fails while a node is forked. The plan has found no other history of this journal there, so the node may retire.
+    async fn end_forks(&self, mode: Mode, survey: &Survey) -> Result<(), Blocked> {
+        let Some((address, node)) = survey.answers().find(|(_, node)| node.fork.is_some()) else { return Ok(()) };
+        let next = if survey.has_members() {
+            "keep its data directory, and replace that member (drop-in.md)".to_owned()
+        } else if mode == Mode::Look {
+            "with --yes, it sets its data aside and joins anew".to_owned()
+        } else {
+            let retired = self.cluster.admin().retire(address, &node.cluster_id).await;
+            retired.map_or_else(|error| format!("it does not retire: {error}"), |()| "it has set its data aside".into())
+        };
+        Err(Cause::Failed.because(format!("the journal works, but the node {} was forked: {next}", node.name)))
+    }
+
     /// Shows the copies, the plan and its loss. Returns an outcome if nothing more is to be done.
     async fn show(&self, outage: &mut Outage, survey: &Survey, plan: &Plan) -> Result<Option<Outcome>, Blocked> {
-        if outage.mode != Mode::Force
-            && survey.adapters.is_empty()
-            && survey.expected.is_empty()
-            && self.gone.is_empty()
-        {
-            return Err(Cause::Fence.because(
-                "no copy lists the adapters, which may hold the newest writes: name their addresses with --endpoints, \
-                 or give them up with --gone",
-            ));
-        }
         self.fence(&plan.lost, survey.missing()).await?;
         let (report, name) = (outage.report(survey, plan), &self.name);
         self.site.on_event(Event::Copies(report.as_ref().map_or(&outage.listing, |report| &report.notes)));

@@ -48,6 +48,8 @@ pub struct Log {
     pub place: Place,
     /// Whether a node runs on this log.
     pub is_running: bool,
+    /// Whether it lies in a retired directory of its node.
+    pub is_retired: bool,
     /// `tail` is the end of the log, and `term` the term of its last entry.
     pub description: Description,
     /// The entries from this position on may be those of a deposed leader.
@@ -97,8 +99,7 @@ pub enum Place {
 impl Place {
     /// The log that the node at this address runs on.
     pub fn running(address: &str, node: &NodeStatus) -> Place {
-        let directory = format!("{}-{}", node.cluster_id, NodeId(node.node_id));
-        Place::Log { name: node.name.clone(), address: address.to_owned(), directory }
+        Place::Log { name: node.name.clone(), address: address.to_owned(), directory: directory_of(node) }
     }
 
     /// Whether the operator may mean this copy by `text`.
@@ -150,6 +151,11 @@ impl Known {
             replaces: it.replaces.iter().copied().map(Lineage).collect(),
         })
     }
+}
+
+/// The name that a node's data gets when the node retires.
+pub fn directory_of(node: &NodeStatus) -> String {
+    format!("{}-{}", node.cluster_id, NodeId(node.node_id))
 }
 
 /// A node's replica of the journal that has this name.
@@ -218,7 +224,7 @@ impl Survey {
         all.extend(self.archived().map(|it| (Place::Archive, it.journal.clone())));
         // Retired directories are never deleted, so they may hold a cluster that the operator has given up.
         let counts = |(place, log): &(Place, Known)| {
-            matches!(place, Place::Given(_))
+            self.logs.iter().any(|it| it.place == *place && !it.is_retired)
                 || all.is_empty()
                 || all.iter().any(|(_, it)| it.continues(log) || log.continues(it))
         };

@@ -1,15 +1,21 @@
 //! The plan, the verdicts, and the check of a log. Tests with real processes and the simulation run the driver.
 
-use crate::transfer::remote::Unheard;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use etcd_replica::summary::Summary;
 use etcd_state::command::{Command, EntryBody, Hello, LEVEL, Put, encode};
-use journal_client::{Description, Entry, Error, Journal, MemoryJournal, NamedNode, NodeStatus, RetiredDirectory};
+use journal_client::{
+    Description, Entry, Error, Journal, MemoryJournal, NamedNode, NodeStatus, ReadJournal, RetiredDirectory,
+};
 use proto::journal::{GroupStatus, JournalInfo, Members, SeenLeader, Voters};
-use proto::{JournalId, Lineage};
+use proto::{JournalId, Lineage, Position};
 
-use super::plan::plan;
-use super::read::replay_through;
+use super::plan::{Orders, Plan, Source, Step, plan};
+use super::read::{Differs, replay_through};
+use super::report::Chosen;
 use super::*;
+use crate::transfer::remote::Unheard;
 
 const NAME: &str = "kubernetes";
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -41,9 +47,7 @@ fn old() -> JournalIdentity {
 
 fn survey_of(nodes: impl IntoIterator<Item = NodeStatus>) -> Survey {
     let nodes = nodes.into_iter().map(|node| (node.address.clone(), Ok(node))).collect();
-    let (adapters, expected, named, logs, damaged) = Default::default();
-    let nodes = journal_client::Survey { nodes };
-    Survey { nodes, serving: None, adapters, expected, named, logs, damaged, archive: Ok(None) }
+    Survey { nodes: journal_client::Survey { nodes, gone: Vec::new() }, ..Survey::default() }
 }
 
 /// The new cluster, after the survivor has retired.
@@ -65,8 +69,12 @@ fn summary(name: &str, applied: u64) -> Summary {
     Summary { name, cluster_id, key, lineage: 1, generation: 10, applied, served, ..Summary::default() }
 }
 
+fn adapter(name: &str) -> Place {
+    Place::Adapter { name: name.into(), address: format!("{name}:1") }
+}
+
 fn log_place(term: u64) -> Place {
-    Place::Log { address: "h:3".into(), directory: term.to_string() }
+    Place::Log { name: "n3".into(), address: "h:3".into(), directory: term.to_string() }
 }
 
 impl Survey {
@@ -80,7 +88,8 @@ impl Survey {
         let (id, cluster_id, start, tail) = (JournalId(5), "old".into(), Position(start), Position(tail));
         let description =
             Description { id, cluster_id, lineage: Lineage(1), generation: 10, term, start, tail, ..base };
-        self.logs.push(Log { place: log_place(term), description, committed: Position(40), others: Vec::new() });
+        let (place, committed) = (log_place(term), Position(40));
+        self.logs.push(Log { place, is_running: false, is_retired: true, description, committed, others: Vec::new() });
         self
     }
 
@@ -89,15 +98,36 @@ impl Survey {
         Survey { archive: Ok(Some(Archived { journal, end: Position(end), is_restorable: true, last: None })), ..self }
     }
 
+    /// The plan of the archiver.
+    fn plan(&self, skipped: &[Place]) -> Result<Plan, Blocked> {
+        let skipped = &skipped.iter().map(|place| (place.clone(), String::new())).collect();
+        plan(&mut self.clone(), &Orders { name: NAME, mode: Mode::Watch, continues: None, skipped }).map(Option::unwrap)
+    }
+
     fn step(&self) -> Result<Step, Cause> {
-        plan(self, NAME, &BTreeSet::new()).map(|plan| plan.unwrap().step).map_err(|blocked| blocked.cause)
+        self.plan(&[]).map(|plan| plan.step).map_err(|blocked| blocked.cause)
+    }
+
+    /// The step and the source of an operator's plan.
+    fn by_hand(&self, continues: Option<&str>) -> Result<Option<(Step, Place)>, Cause> {
+        let plan =
+            plan(&mut self.clone(), &Orders { name: NAME, mode: Mode::Act, continues, skipped: &BTreeMap::new() });
+        Ok(plan.map_err(|blocked| blocked.cause)?.map(|plan| (plan.step, plan.source.unwrap().place)))
+    }
+
+    /// Lets the old journal work, with its tail at 50.
+    fn serving(mut self) -> Survey {
+        self = self.with_log(2, 1, 50);
+        let log = self.logs.last_mut().unwrap();
+        (log.place, log.is_running, log.is_retired) = (Place::running("h:3", &survivor()), true, false);
+        Survey { serving: Some(log.description.clone()), ..self }
     }
 }
 
 #[test]
 fn a_survivor_is_retired_only_on_evidence() {
     let lost = || survey_of([empty(11), empty(12), survivor()]);
-    let Plan { lost: voters, step, .. } = plan(&lost(), NAME, &BTreeSet::new()).unwrap().unwrap();
+    let Plan { lost: voters, step, .. } = lost().plan(&[]).unwrap();
     assert_eq!((voters, step), ([1, 2].map(named).to_vec(), Step::Retire(vec![("h:3".into(), "old".into())])));
 
     let mut refusing = Survey { named: vec!["a:1".into()], ..lost() };
@@ -107,7 +137,7 @@ fn a_survivor_is_retired_only_on_evidence() {
         (survey_of([empty(11), survivor()]), Cause::MayReturn),
         (survey_of([empty(11), empty(12), led]), Cause::HasLeader),
         (lost().with(Summary { has_leader: true, ..summary("a", 9) }), Cause::HasLeader),
-        (lost().with(Summary { lineage: 2, key: 2, ..summary("a", 9) }), Cause::OtherJournal),
+        (lost().with(Summary { lineage: 2, key: 2, ..summary("a", 9) }), Cause::Forked),
         (refusing, Cause::AdapterRefuses),
     ];
     for (survey, cause) in table {
@@ -119,20 +149,19 @@ fn a_survivor_is_retired_only_on_evidence() {
 fn without_a_survivor_every_endpoint_must_answer() {
     let mut survey = formed().with_archive(50);
     survey.nodes.nodes.values_mut().flatten().for_each(|node| node.retired.clear());
-    assert_eq!(plan(&survey, NAME, &BTreeSet::new()).unwrap().unwrap().lost.len(), 3);
+    assert_eq!(survey.plan(&[]).unwrap().lost.len(), 3);
     survey.nodes.nodes.insert("h:4".into(), Err(Error::Unavailable("no answer".into())));
     assert_eq!(survey.step(), Err(Cause::MayReturn));
 }
 
 /// The operator has deleted the journal, and its copies are still there.
 #[test]
-fn a_journal_of_a_working_cluster_is_not_rebuilt() {
+fn a_journal_of_a_working_cluster_is_not_recovered() {
     assert_eq!(formed().with(Summary { cluster_id: "new".into(), ..summary("a", 9) }).step(), Err(Cause::HasLeader));
 }
 
 #[test]
 fn the_furthest_copy_of_the_latest_generation_is_the_source() {
-    let adapter = |name: &str| Place::Adapter { name: name.into(), address: format!("{name}:1") };
     let earlier = Summary { key: 2, generation: 9, ..summary("b", 99) };
     let table = [
         (formed().with_log(2, 1, 50).with(summary("a", 60)).with(summary("b", 55)), adapter("a")),
@@ -144,14 +173,42 @@ fn the_furthest_copy_of_the_latest_generation_is_the_source() {
         (formed().with(summary("a", 60)).with(earlier.clone()), adapter("a")),
     ];
     for (survey, place) in table {
-        assert!(matches!(survey.step(), Ok(Step::Fill(source)) if source.place == place), "{:?}", survey.step());
+        assert_eq!(survey.plan(&[]).unwrap().source.unwrap().place, place);
     }
-    let blocked = plan(&formed().with_log(2, 30, 90).with(earlier), NAME, &BTreeSet::new()).unwrap_err();
+    let blocked = formed().with_log(2, 30, 90).with(earlier).plan(&[]).unwrap_err();
     assert_eq!(blocked.cause, Cause::NoSource);
     assert!(blocked.why.contains("the adapter b (b:1) holds an earlier one"), "{blocked}");
     let survey = formed().with_log(2, 1, 61).with(summary("a", 60));
-    let step = plan(&survey, NAME, &[log_place(2)].into()).unwrap().unwrap().step;
-    assert_eq!(step, Step::Fill(Source { place: adapter("a"), end: Position(60) }));
+    let source = survey.plan(&[log_place(2)]).unwrap().source;
+    assert_eq!(source, Some(Source { place: adapter("a"), end: Position(60), term: 0 }));
+}
+
+#[test]
+fn a_fork_stops_the_plan_until_the_operator_names_a_history() {
+    let leading = NodeStatus { leaders: vec![SeenLeader { node_id: 3, ago_ms: 0 }], ..survivor() };
+    let working = || survey_of([leading.clone()]).serving().with(summary("a", 50));
+    assert_eq!(working().by_hand(None), Ok(None));
+    assert_eq!(working().by_hand(Some("a")), Ok(None), "a repeated command changes nothing");
+    let replace = Step::Fill { cluster_id: "old".into(), holder: Some(old()) };
+    let others = [
+        Summary { fork: Some("from 30 on".into()), ..summary("b", 45) },
+        summary("b", 60),
+        Summary { key: 2, lineage: 2, generation: 0, ..summary("b", 45) },
+    ];
+    for other in others {
+        let forked = working().with(other.clone());
+        assert_eq!(forked.by_hand(None), Err(Cause::Forked), "{other:?}");
+        assert_eq!(forked.by_hand(Some("typo")), Err(Cause::Forked));
+        assert_eq!(forked.by_hand(Some("b")), Ok(Some((replace.clone(), adapter("b")))), "{other:?}");
+        assert_eq!(forked.by_hand(Some("n3")), Ok(Some((Step::Close, adapter("a")))), "{other:?}");
+    }
+}
+
+#[test]
+fn a_journal_that_outlives_its_catalogue_is_closed_first() {
+    let survey = survey_of([empty(11), empty(12), survivor()]).serving();
+    let survey = survey.with(Summary { has_leader: true, ..summary("a", 50) });
+    assert_eq!(survey.by_hand(None), Ok(Some((Step::Close, adapter("a")))));
 }
 
 /// The source is a log that ends at 70, and is verified up to 60.
@@ -159,7 +216,7 @@ fn the_furthest_copy_of_the_latest_generation_is_the_source() {
 fn nothing_is_lost_only_if_every_known_adapter_says_so() {
     let verdict = |known: &[&str], survey: Survey| {
         let known = known.iter().map(|name| (name.to_string(), String::new())).collect();
-        let source = Source { place: log_place(2), end: Position(70) };
+        let source = Source { place: log_place(2), end: Position(70), term: 2 };
         let chosen = Chosen { source, verified: Position(60), time_ms: 0, known };
         let report = Report::new(old(), &chosen, [&survey, &survey], &BTreeMap::new());
         assert_eq!(is_lossy(&report.to_string()), report.verdict != Verdict::NothingLost);
@@ -173,6 +230,10 @@ fn nothing_is_lost_only_if_every_known_adapter_says_so() {
     assert_eq!(verdict(&["a", "b"], killed(Some(65))), may("b"));
     assert_eq!(verdict(&["a"], Survey { named: vec!["c:1".into()], ..one() }), may("c:1"));
     assert_eq!(verdict(&[], formed()), may(""));
+    // The old majority may have returned to an adapter that has fallen silent.
+    let source = Source { place: adapter("a"), end: Position(60), term: 0 };
+    let chosen = Chosen { source, verified: Position(60), time_ms: 0, known: BTreeMap::new() };
+    assert_eq!(Report::new(old(), &chosen, [&one(), &formed()], &BTreeMap::new()).verdict, Verdict::MayBeLost);
     assert_eq!(verdict(&["a"], killed(Some(80))), (Verdict::Lost { to: Position(80) }, "b".to_owned()));
 }
 

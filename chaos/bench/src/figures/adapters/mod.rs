@@ -73,7 +73,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) {
     }
     if plan.wants(&recover::NAMES) {
         let result = recover::measure(plan, table).await;
-        table.record_part("a rebuild", result);
+        table.record_part("a recovery", result);
     }
     if plan.wants(&snapshot::NAMES) {
         let result = snapshot::measure(plan, table).await;

@@ -1,4 +1,4 @@
-//! How long writes take to work again after two of three disks are lost, counted from when the fence holds.
+//! How long writes take to work again after two of three disks are lost, counted from `recover --yes`.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,7 @@ use tokio::time::{sleep, timeout};
 use super::super::{Comparison, Figure, Plan, Table, print_step};
 use super::scene;
 
-pub const NAMES: [&str; 2] = ["rebuild", "rebuild_missing"];
+pub const NAMES: [&str; 2] = ["recover", "recover_missing"];
 
 const OBJECTS: u64 = 1_000_000;
 const OBJECT_BYTES: usize = 1024;
@@ -18,7 +18,7 @@ const OBJECT_BYTES: usize = 1024;
 const WRITING: Duration = Duration::from_secs(2);
 const PUT_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(20);
-const REBUILD_MAX: Duration = Duration::from_secs(1800);
+const RECOVERY_MAX: Duration = Duration::from_secs(1800);
 
 pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     print_step(format!("two of three disks are lost, with {OBJECTS} objects of {OBJECT_BYTES} bytes"));
@@ -38,39 +38,40 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         node.start()?;
     }
 
-    let mut command =
-        scene.tool("etcd-adapter", &["rebuild", "--fence=true", "--wait=5s", "--work-dir", &scene.path("")]);
+    // The wait for evidence is no part of the figure. The nodes still wait for three elections, and that counts.
+    let mut command = scene.tool("etcd-adapter", &["recover", "--yes", "--wait=0s", "--work-dir", &scene.path("")]);
+    // On an installed machine, /etc/default/journal names the adapters.
     command.arg(format!("--endpoints={}", adapter.endpoint()));
-    let rebuild = scene.spawn(command)?;
-    let until_printed = async |text: &str| rebuild.wait_printed(text).await.map(|()| Instant::now());
-    let rebuilding = async {
-        let fenced = until_printed("the fence holds").await?;
+    let began = Instant::now();
+    let recovery = scene.spawn(command)?;
+    let until_printed = async |text: &str| recovery.wait_printed(text).await.map(|()| Instant::now());
+    let recovering = async {
         let read = until_printed("writing").await?;
-        let (published, printed) = (until_printed("is rebuilt").await?, rebuild.printed());
+        let (published, printed) = (until_printed("is recovered").await?, recovery.printed());
         print_step(&printed);
         while !matches!(timeout(PUT_TIMEOUT, client.put("after", vec![b'v'; OBJECT_BYTES])).await, Ok(Ok(_))) {
             sleep(POLL).await;
         }
-        let source = if printed.contains("from the log") { "the survivor's log" } else { "the adapter" };
-        anyhow::Ok((source, [read - fenced, published - read, published.elapsed()].map(|time| time.as_secs_f64())))
+        let source = if printed.contains("from the node") { "the survivor's log" } else { "the adapter" };
+        anyhow::Ok((source, [read - began, published - read, published.elapsed()].map(|time| time.as_secs_f64())))
     };
     let (source, times @ [read, written, loaded]) =
-        timeout(REBUILD_MAX, rebuilding).await.context("writes do not work again")??;
+        timeout(RECOVERY_MAX, recovering).await.context("writes do not work again")??;
     let acknowledged = writes.acknowledged();
     let missing = objects.abs_diff(count_objects(&mut client).await?) + writes.lost(adapter).await? as u64;
     scene.stop().await?;
     table.push(Figure {
         name: NAMES[0].into(),
-        what: "two of three disks are lost, with a million objects of 1 KiB: from the fence to the first write".into(),
+        what: "two of three disks are lost, with a million objects of 1 KiB: from --yes to the first write".into(),
         unit: "s",
         comparison: Comparison::AtMost,
-        target: 60.0,
+        target: 30.0,
         value: Some(times.iter().sum()),
-        note: format!("{read:.1} s to read {source}, {written:.1} s to write, {loaded:.1} s until the adapter serves"),
+        note: format!("{read:.1} s to read {source} and form, {written:.1} s to write, {loaded:.1} s to load"),
     });
     table.push(Figure {
         name: NAMES[1].into(),
-        what: "objects and acknowledged writes that are missing after that rebuild".into(),
+        what: "objects and acknowledged writes that are missing after that recovery".into(),
         unit: "keys",
         comparison: Comparison::AtMost,
         target: 0.0,
