@@ -42,7 +42,7 @@ pub enum PlantedBug {
     ArchiveSpliced,
     /// The fence takes a machine that does not answer for one that no longer runs.
     SilenceAsEvidence,
-    /// A rebuild takes the log of a surviving node, even if an adapter has more.
+    /// A recovery takes the log of a surviving node, even if an adapter has more.
     SurvivorWins,
     /// A follower answers a tail check from its own log and that of the other follower.
     QuorumRead,

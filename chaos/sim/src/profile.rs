@@ -118,7 +118,7 @@ pub struct Profile {
     pub extra_nodes: usize,
     /// Whether the spare machines form a second cluster instead.
     pub two_sites: bool,
-    /// Whether the cluster heals by itself: it exchanges voters, and the archiver rebuilds.
+    /// Whether the cluster heals by itself: it exchanges voters, and the archiver recovers.
     pub heals: bool,
     pub kinds: Vec<Kind>,
     /// The average time between two faults.

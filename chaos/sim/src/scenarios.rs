@@ -120,7 +120,7 @@ impl Scenario {
         ("only-archive", Scenario::Recovery(Story::OnlyArchive)),
         ("twins-fenced", Scenario::Recovery(Story::TwinsFenced)),
         ("twins-denied", Scenario::Recovery(Story::TwinsDenied)),
-        ("rebuilders-killed", Scenario::Recovery(Story::RebuildersKilled)),
+        ("recoverers-killed", Scenario::Recovery(Story::RecoverersKilled)),
         ("ride-on-resent", Scenario::Adapters(etcd::Scenario::RideOnResent)),
         ("late-stream", Scenario::Adapters(etcd::Scenario::LateStream)),
         ("compaction-under-page", Scenario::Adapters(etcd::Scenario::CompactionUnderPage)),

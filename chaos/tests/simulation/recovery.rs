@@ -37,14 +37,14 @@ fn no_recovery_loses_a_write_without_saying_so() {
 }
 
 #[test]
-fn a_restore_may_race_a_rebuild() {
+fn a_restore_may_race_a_recovery() {
     let count = worlds_with_an_operator() / 4;
     let output_text = run("mixed", count);
     if count >= 10 {
         assert_happened(&output_text, &["race"]);
     }
     if count >= 100 {
-        assert_happened(&output_text, &["race-restore-published", "race-rebuild-published"]);
+        assert_happened(&output_text, &["race-restore-published", "race-recovery-published"]);
     }
 }
 
@@ -53,7 +53,7 @@ fn every_world_heals_or_pages() {
     let count = number("SIM_HEALING_SEEDS", share_of(50));
     let output_text = run("healing", count);
     if count >= 50 {
-        assert_happened(&output_text, &["exchange", "admit", "remove", "rebuild"]);
+        assert_happened(&output_text, &["exchange", "admit", "remove", "recovery"]);
     }
 }
 
@@ -70,7 +70,7 @@ fn stories_end_as_designed() {
         "deposed-survivor",
         "twins-fenced",
         "twins-denied",
-        "rebuilders-killed",
+        "recoverers-killed",
     ];
     let has_time = std::env::var_os("SIM_STORY_SEEDS").is_some();
     let stories = if has_time { short.len() + long.len() } else { share_of(short.len() as u64) as usize };
@@ -81,7 +81,7 @@ fn stories_end_as_designed() {
 
 #[test]
 #[ignore = "tests the simulation itself: make test-all"]
-fn a_seed_is_deterministic_with_restores_and_rebuilds_too() {
+fn a_seed_is_deterministic_with_restores_and_recoveries_too() {
     let args = ["--scenario", "mixed", "--seed", "3"];
     let traced = sim(&[&args[..], &["--trace", "--log", "info,openraft=off"]].concat());
     assert_eq!(trace_of(&sim(&args)), trace_of(&traced));

@@ -1,4 +1,4 @@
-//! The archivers of a world that loses disks. If the world heals, they rebuild, with a fence that knows the truth.
+//! The archivers of a world that loses disks. If the world heals, they recover, with a fence that knows the truth.
 
 use std::cell::{Cell, RefCell};
 use std::future::{pending, poll_fn};
@@ -13,7 +13,7 @@ use etcd_recovery::archive::copy::Copier;
 use etcd_recovery::archive::store::Archive;
 use etcd_recovery::blocked::Cause;
 use etcd_recovery::metrics::Metrics;
-use etcd_recovery::recover::{self, Event, Place, Rebuilder, Site, Survey, Work};
+use etcd_recovery::recover::{self, Event, Fenced, Place, Recoverer, Site, Survey, Work};
 use etcd_replica::env::DataDirectory;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
@@ -77,7 +77,7 @@ impl Recovery {
 #[derive(Default)]
 pub struct Archiver {
     restart: Notify,
-    /// The waits of the rebuild after which the process is killed.
+    /// The waits of the recovery after which the process is killed.
     steps_left: Cell<Option<u32>>,
     metrics: parking_lot::Mutex<Arc<Metrics>>,
 }
@@ -109,7 +109,7 @@ impl Archiver {
 
     /// Why the archiver pages, if it does.
     pub fn page(&self) -> Option<Cause> {
-        let blocked = *self.metrics.lock().rebuild_blocked.lock();
+        let blocked = *self.metrics.lock().recovery_blocked.lock();
         blocked.filter(|cause| cause.pages())
     }
 
@@ -118,23 +118,23 @@ impl Archiver {
         let ((cluster, dialer), metrics) =
             (connect(world, host, endpoints.borrow().clone()), Arc::<Metrics>::default());
         *self.metrics.lock() = metrics.clone();
-        let rebuilder = Rebuilder {
+        let recoverer = Recoverer {
             adapters: adapters.iter().map(|adapter| adapter.host.address()).collect(),
             archive: Some(archive.clone()),
             wait: HOLD,
             max_loss: Some(*max_loss),
             timeout: Duration::from_secs(2),
-            ..Rebuilder::new(cluster.clone(), name(), dialer, surroundings.clone())
+            ..Recoverer::new(cluster.clone(), name(), dialer, surroundings.clone())
         };
-        let mut watching = pin!(rebuilder.watch(&metrics));
-        let rebuilding = poll_fn(|context| match self.steps_left.take() {
+        let mut watching = pin!(recoverer.watch(&metrics));
+        let recovering = poll_fn(|context| match self.steps_left.take() {
             Some(0) => Poll::Ready(()),
             left => {
                 self.steps_left.set(left.map(|left| left - 1));
                 watching.as_mut().poll(context).map(|never| match never {})
             }
         });
-        // One archiver fills the archive. The other only rebuilds.
+        // One archiver fills the archive. The other only recovers.
         let copying = async {
             if host == HOSTS[0] {
                 let copier = Copier::new(cluster.clone(), name(), archive.clone());
@@ -146,7 +146,7 @@ impl Archiver {
         tokio::select! {
             biased;
             () = self.restart.notified() => {}
-            () = rebuilding, if world.profile.heals => {}
+            () = recovering, if world.profile.heals => {}
             () = copying => {}
         }
     }
@@ -154,7 +154,7 @@ impl Archiver {
 
 #[async_trait(?Send)]
 impl Site for Surroundings {
-    async fn fence(&self, name: &str, address: &str) -> Result<(), String> {
+    async fn fence(&self, _: Fenced, name: &str, address: &str) -> Result<(), String> {
         let is_twin = self.twins.lock().iter().any(|(twin, _)| twin == name);
         let is_adapter = self.adapters.iter().any(|it| it.host.address() == address && runs_with_store(it));
         // The fence is asked only about machines that the archiver cannot reach.
@@ -179,14 +179,15 @@ impl Site for Surroundings {
         match event {
             Event::Step(step) if step.starts_with("retired the node") => trace.counted("stray", step),
             Event::Step(step) => {
-                self.fills.published.update(|published| published + u32::from(step.ends_with("is rebuilt")));
+                self.fills.published.update(|published| published + u32::from(step.ends_with("is recovered")));
                 trace.event(format_args!("archiver: {step}"));
             }
             Event::Blocked(blocked) if blocked.cause == Cause::Fence => trace.counted("fence-refusal", &blocked.why),
             Event::Blocked(blocked) => trace.event(format_args!("archiver: {:?}: {}", blocked.cause, blocked.why)),
+            Event::Copies(_) | Event::Plan(_) => {}
             Event::Report(report) => {
                 let source = match report.source {
-                    Place::Log { .. } => "source-log",
+                    Place::Log { .. } | Place::Given(_) => "source-log",
                     Place::Adapter { .. } => "source-adapter",
                     Place::Archive => "source-archive",
                 };
@@ -194,10 +195,11 @@ impl Site for Surroundings {
                     recover::Verdict::NothingLost => "verdict-nothing-lost",
                     recover::Verdict::MayBeLost => "verdict-may-be-lost",
                     recover::Verdict::Lost { .. } => "verdict-lost",
+                    recover::Verdict::Forked => "verdict-forked",
                 };
                 trace.counted(source, format_args!("{:?} ends at {}", report.source, report.end));
                 trace.counted(verdict, format_args!("{:?}; unheard: {:?}", report.notes, report.unheard));
-                self.ledger.record_report(report);
+                self.ledger.record_report(report, false);
             }
         }
     }
@@ -205,7 +207,7 @@ impl Site for Surroundings {
     fn on_survey(&self, survey: &mut Survey) {
         if self.world.bug == Some(PlantedBug::SurvivorWins) && !survey.logs.is_empty() {
             for summary in survey.adapters.values_mut().flatten() {
-                (summary.applied, summary.served) = (0, Some(0));
+                (summary.applied, summary.hash, summary.served) = (0, 0, Some(0));
             }
             survey.archive = Ok(None);
         }

@@ -125,7 +125,16 @@ impl Recovery {
         }
     }
 
-    /// Copies of all disks that a stopped node has left, for a salvage.
+    /// Starts an empty node on each machine of the site that is no member, and keeps its disk.
+    pub(super) async fn start_empty_beside_members(&mut self) {
+        let members = self.member_hosts();
+        for node in self.machines().into_iter().filter(|node| !members.contains(&node.host)) {
+            self.take_disk(&node, true).await;
+            node.set_enabled(true);
+        }
+    }
+
+    /// Copies of all disks that a stopped node has left.
     pub(super) fn stopped_disks(&self) -> Vec<FaultDisk> {
         let stopped = self.world.nodes.iter().filter(|node| node.server().is_none()).map(|node| node.disk());
         let disks = stopped.chain(self.shelf.iter().map(|(_, disk)| disk.clone()));

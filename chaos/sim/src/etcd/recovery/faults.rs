@@ -103,7 +103,7 @@ impl Recovery {
                     self.ledger.allow(Excuse::FenceLies);
                 }
                 self.make_twins(&slots);
-                // The silent machines slow every survey down, so a rebuild needs about six times `HOLD` here.
+                // The silent machines slow every survey down, so a recovery needs about six times `HOLD` here.
                 self.pause(HOLD, HOLD * 10).await;
                 if self.rng.random_bool(0.5) {
                     self.reconnect();

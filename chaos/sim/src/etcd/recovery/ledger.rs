@@ -1,7 +1,7 @@
-//! What clients, restores, rebuilds and the archive showed in a world that loses disks, and the invariants over it.
+//! What clients, restores, recoveries and the archive showed in a world that loses disks, and the invariants over it.
 //!
 //! 1. **No revision has two meanings** ([`States`]). A revision always names the same write, after the same earlier
-//!    write. A write has one revision, unless a rebuild found it in the unverified end of a log, and renumbered it.
+//!    write. A write has one revision, unless a recovery found it in the unverified end of a log, and renumbered it.
 //! 2. **Revisions never fall, and no generation answers after its successor has**, except for an [`Excuse`].
 //! 3. **No linearizable read misses an acknowledged write**, except for an [`Excuse`].
 //! 4. **An adapter that remembers a journal moves only to a later one.** This limits the excuses to adapters that could
@@ -43,9 +43,9 @@ pub enum Excuse {
     /// of that restore (`Description::filled_from`), and the restore reported that such writes may be lost. If it
     /// counted them, the excuse holds for no more than that number.
     RestoreReported,
-    /// A rebuild lies between the two journals, and the verdict in its report covers the write. Unless the fence lies,
-    /// the adapter that acknowledged the write must have failed before that rebuild.
-    RebuildReported,
+    /// A recovery lies between the two journals, and the verdict in its report covers the write. Unless the fence lies,
+    /// the adapter that acknowledged the write must have failed before that recovery.
+    RecoveryReported,
     /// The caller's journal is on other nodes. A restore onto new nodes cannot close the journal on the old nodes, so
     /// that journal works again if the operator brings them back.
     OldNodes,
@@ -77,10 +77,9 @@ struct Write {
     positions: Range<Position>,
 }
 
-/// One run of a restore or a salvage, complete or not.
+/// One run of a restore, complete or not.
 #[derive(Default)]
 struct Restore {
-    keeps_positions: bool,
     /// Whether it told the operator that writes beyond its source may be lost.
     reported_loss: bool,
     /// The number of writes to the source's journal that it reported as lost, if it gave one.
@@ -113,8 +112,10 @@ struct Inner {
     dropped: Vec<(String, BTreeSet<Bytes>, Vec<u64>)>,
     /// By the time at which they began. The journal that one publishes has a generation before the next one's time.
     restores: BTreeMap<u64, Restore>,
-    /// The reports of all rebuilds, including those that never published their journal.
+    /// The reports of all recoveries, including those that never published their journal.
     reports: Vec<Report>,
+    /// The keys of the journals in the operator's reports.
+    by_hand: BTreeSet<u64>,
     /// The times at which adapters were ended.
     failures: Vec<(String, u64)>,
 }
@@ -201,15 +202,14 @@ impl Ledger {
         self.inner.lock().dropped.push((adapter.to_owned(), keys, opened));
     }
 
-    pub fn restore_begins(&self, keeps_positions: bool) {
-        let restore = Restore { keeps_positions, ..Restore::default() };
-        self.inner.lock().restores.insert(self.trace.wall_clock_ms(), restore);
+    pub fn restore_begins(&self) {
+        self.inner.lock().restores.insert(self.trace.wall_clock_ms(), Restore::default());
     }
 
     /// Records a line that the running restore prints.
     pub fn restore_prints(&self, line: &str) {
         if let Some(restore) = self.inner.lock().restores.values_mut().next_back() {
-            restore.reported_loss |= line.contains("will lack all writes") || line.contains("only other nodes");
+            restore.reported_loss |= line.contains("will lack all writes");
             let counted = line.strip_prefix("Not restored: ").and_then(|rest| rest.split(' ').next()?.parse().ok());
             restore.lost = restore.lost.or(counted).or(line.starts_with("Not lost").then_some(0));
         }
@@ -220,8 +220,10 @@ impl Ledger {
         self.inner.lock().restore_of(generation).is_some()
     }
 
-    pub fn record_report(&self, report: &Report) {
-        self.inner.lock().reports.push(report.clone());
+    pub fn record_report(&self, report: &Report, is_by_hand: bool) {
+        let mut inner = self.inner.lock();
+        inner.reports.push(report.clone());
+        inner.by_hand.extend(is_by_hand.then_some(report.new.key));
     }
 
     pub fn adapter_fails(&self, name: &str) {
@@ -274,7 +276,7 @@ impl Inner {
             let write = self.writes.iter().find(|write| write.key == key);
             let renumbering = self.reports.iter().filter(|report| {
                 let is_unverified = |it: &Write| it.call.journal == report.old && it.positions.end > report.verified;
-                matches!(report.source, Place::Log { .. })
+                matches!(report.source, Place::Log { .. } | Place::Given(_))
                     && report.verified < report.end
                     && write.is_none_or(is_unverified)
             });
@@ -333,7 +335,7 @@ impl Inner {
                 // The write's own journal counts only if the adapter has stayed on it.
                 let mut holders = opened.iter().filter(|it| **it != call.journal.key).chain(opened.last());
                 let is_held = holders.any(|journal| {
-                    // A rebuilt journal may hold more than it claims, and only a read shows that.
+                    // A recovered journal may hold more than it claims, and only a read shows that.
                     let shows = |(read, keys): &(Call, BTreeSet<Bytes>)| {
                         read.journal.key == *journal && !self.reports.is_empty() && keys.contains(key)
                     };
@@ -350,35 +352,43 @@ impl Inner {
         let (mut journal, written_to) = (read.journal, write.call.journal);
         ensure!(write.positions.end > self.reach(journal.key, END, written_to.key), "its journal claims to hold it");
         if journal.generation <= written_to.generation {
-            return self.side_by_side(&write.call, read).context("no restore or rebuild has lost it");
+            return self.side_by_side(&write.call, read).context("no restore or recovery has lost it");
         }
-        // Go back through the rebuilds, to a restore or to the rebuild whose source was not later than the write.
+        // Go back through the recoveries, to a restore or to the recovery whose source was not later than the write.
         while let Some(report) = self.reports.iter().find(|report| report.new == journal) {
             if report.old.generation <= written_to.generation {
-                return self.check_report(write, report).map(|()| Excuse::RebuildReported);
+                return self.check_report(write, report).map(|()| Excuse::RecoveryReported);
             }
             journal = report.old;
         }
         let is_reported = self.restore_of(journal.generation).is_some_and(|restore| restore.reported_loss);
-        ensure!(is_reported, "no restore or rebuild has reported the loss");
+        ensure!(is_reported, "no restore or recovery has reported the loss");
         Ok(Excuse::RestoreReported)
     }
 
-    /// Checks that this rebuild may have lost this write.
+    /// Checks that this recovery may have lost this write.
     fn check_report(&self, Write { call, positions, .. }: &Write, report: &Report) -> anyhow::Result<()> {
+        // A verdict knows nothing of a journal of which no copy is left, and which worked beside the recovered one.
+        let (is_by_hand, side_by_side) =
+            (self.by_hand.contains(&report.new.key), [Excuse::OldNodes, Excuse::EmptyJournal]);
+        if is_by_hand && report.old != call.journal && side_by_side.iter().any(|it| self.allowed.contains(it)) {
+            return Ok(());
+        }
         let is_beyond = report.old != call.journal || positions.end > report.verified;
         let is_unheard = report.unheard.contains(&call.adapter);
         let is_reported = match report.verdict {
             recover::Verdict::NothingLost => false,
+            recover::Verdict::Forked => true,
             recover::Verdict::MayBeLost => is_unheard || report.unheard.is_empty(),
             recover::Verdict::Lost { to } => is_unheard || positions.start < to,
         };
         ensure!(is_beyond && is_reported, "a lost write is not in the report: {report:?}");
-        // The generation of a rebuilt journal is the time of the rebuild.
+        // The generation of a recovered journal is the time of the recovery.
         let meanwhile = call.answered_ms..=report.new.generation;
         let has_failed = self.failures.iter().any(|(name, at)| *name == call.adapter && meanwhile.contains(at));
         let fence_lies = self.allowed.contains(&Excuse::FenceLies);
-        ensure!(has_failed || fence_lies, "a write is lost although its adapter lives: {report:?}");
+        // The operator may give up an adapter that lives.
+        ensure!(has_failed || fence_lies || is_by_hand, "a write is lost although its adapter lives: {report:?}");
         Ok(())
     }
 
@@ -405,14 +415,14 @@ impl Inner {
         self.allowed.contains(&excuse).then_some(excuse)
     }
 
-    /// The restore or salvage that published this generation.
+    /// The restore that published this generation.
     fn restore_of(&self, generation: u64) -> Option<&Restore> {
-        let is_rebuilt = self.reports.iter().any(|report| report.new.generation == generation);
-        self.restores.range(..=generation).next_back().map(|(_, restore)| restore).filter(|_| !is_rebuilt)
+        let is_recovered = self.reports.iter().any(|report| report.new.generation == generation);
+        self.restores.range(..=generation).next_back().map(|(_, restore)| restore).filter(|_| !is_recovered)
     }
 
     /// The position below which the entries of `origin` must be in the part of `journal` below `end`: because the two
-    /// journals are the same, or because a chain of restores and rebuilds claims to have carried these entries there.
+    /// journals are the same, or because a chain of restores and recoveries claims to have carried these entries there.
     fn reach(&self, journal: u64, end: Position, origin: u64) -> Position {
         if journal == origin {
             return end;
@@ -422,10 +432,8 @@ impl Inner {
         }
         let Some(journal) = self.journals.get(&journal) else { return Position::NONE };
         let Some(source) = &journal.filled_from else { return Position::NONE };
-        // A salvage copies entries to their old positions, so `end` also limits the part of its source. A restore puts
-        // its whole source before the first entry.
-        let keeps_positions = self.restore_of(journal.generation).is_some_and(|restore| restore.keeps_positions);
-        self.reach(source.key, if keeps_positions { end.min(source.position) } else { source.position }, origin)
+        // A restore puts its whole source before the first entry.
+        self.reach(source.key, source.position, origin)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Watches the catalogues and Raft groups of all nodes: counts exchange steps and rebuilds, and checks the voters.
+//! Watches the catalogues and Raft groups of all nodes: counts exchange steps and recoveries, and checks the voters.
 //!
 //! In every catalogue and in every voter set of every group, the number of voters is the initial one, and no zone has a
 //! majority. The checks of Raft ([`Invariants::check_group`]) apply to each cluster separately.
@@ -129,7 +129,7 @@ impl Members {
             let voters: Vec<String> = voters.map(|record| record.member.name.clone()).collect();
             self.check_voters(seen, format_args!("the catalogue of {node}"), voters.clone());
             if journal.generation > seen.newest.0 {
-                let kind = if self.ledger.is_restored(journal.generation) { "restore" } else { "rebuild" };
+                let kind = if self.ledger.is_restored(journal.generation) { "restore" } else { "recovery" };
                 trace.counted(kind, format_args!("generation {}", journal.generation));
             }
             if (journal.generation, applied) > seen.newest {

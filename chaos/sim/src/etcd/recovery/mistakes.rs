@@ -49,7 +49,8 @@ impl Recovery {
                 }
             }
             match self.rng.random_range(0..20) {
-                0..12 => self.restore_somehow(None).await,
+                0..8 => self.restore_somehow(None).await,
+                8..12 => self.recover_somehow().await,
                 12 => self.create_by_mistake().await,
                 13..16 => {
                     self.log("brings old nodes back");

@@ -1,13 +1,13 @@
 //! Worlds in which disks are lost, and the cluster has to recover.
 //!
-//! Nodes, adapters, the archiver with its rebuild, restore and salvage are the production code. Clients keep calling
+//! Nodes, adapters, the archiver, `recover` and `restore` are the production code. Clients keep calling
 //! every adapter ([`adapters`]). [`ledger`] and [`members`] have the invariants. A [`Story`] says what happens. Three
 //! stories are random, and differ in who repairs the cluster:
 //!
 //! - **`disasters`**: an operator, who makes [`mistakes`], and at the end follows the documentation ([`procedure`]).
-//! - **`healing`**: only the cluster and the archiver's rebuild. Disks, machines and zones are lost ([`faults`]). At
-//!   the end all machines return, and the cluster must heal, or page because the rebuild lacks a good source.
-//! - **`mixed`**: both, so that the operator's restore races the rebuild ([`race`]).
+//! - **`healing`**: only the cluster and the archiver's recovery. Disks, machines and zones are lost ([`faults`]). At
+//!   the end all machines return, and the cluster must heal, or page because the recovery lacks a good source.
+//! - **`mixed`**: both, so that the operator's restore races the recovery ([`race`]).
 //!
 //! The long waits of production are cut to seconds, because a simulated second costs about 50 ms of CPU time. That also
 //! makes the cluster react to faults that it would otherwise sit out.
@@ -20,6 +20,7 @@ mod faults;
 mod ledger;
 mod members;
 mod mistakes;
+mod operator;
 mod procedure;
 mod race;
 mod rolling;
@@ -62,7 +63,7 @@ const REPLACE_AFTER: Duration = Duration::from_secs(2);
 const HOLD: Duration = Duration::from_secs(3);
 /// A page ends the world if it lasts for this time.
 const PAGE_LASTS: Duration = Duration::from_secs(10);
-/// The wait for a cluster that heals itself. It covers two rebuilds, and the backoff of several admissions.
+/// The wait for a cluster that heals itself. It covers two recoveries, and the backoff of several admissions.
 const HEALS: Wait = Wait { within: Duration::from_secs(90), every: Duration::from_millis(500) };
 /// The wait for the effect of an operator's step.
 const RECOVERS: Wait = Wait { within: RECOVERY, every: Duration::from_millis(100) };
@@ -86,14 +87,12 @@ struct Recovery {
     surroundings: Rc<Surroundings>,
     /// The snapshot files that the operator has saved.
     snapshots: Vec<Vec<u8>>,
-    /// Whether the operator stops a restore that could not ask one of its adapters.
-    is_careful: bool,
     members: Members,
     ledger: Ledger,
 }
 
 pub async fn simulate(world: &Arc<World>, rng: StdRng, story: Story) -> anyhow::Result<Verdict> {
-    // The futures of a rebuild are not `Send`.
+    // The futures of a recovery are not `Send`.
     let run = async {
         let mut recovery = Recovery::new(world.clone(), rng, story)?;
         recovery.install(story).await?;
@@ -159,7 +158,7 @@ impl Recovery {
             // Under the load of `disasters`, the journal is trimmed every few seconds.
             copy_every: Duration::from_millis(if story == Story::Disasters { 300 } else { 2000 }),
             // A restarted archiver counts the outage from its own start, and would page in the story that kills it.
-            max_loss: if story == Story::RebuildersKilled { HEALS.within } else { HOLD * 5 },
+            max_loss: if story == Story::RecoverersKilled { HEALS.within } else { HOLD * 5 },
             twins: twins.clone(),
             ledger: ledger.clone(),
             fills: Default::default(),
@@ -172,7 +171,6 @@ impl Recovery {
             archivers: archivers.into(),
             shelf: Vec::new(),
             snapshots: Vec::new(),
-            is_careful: false,
             world,
             rng,
             slots,
@@ -292,11 +290,11 @@ impl Recovery {
 
     /// Returns when an archiver keeps paging for a cause that may remain after all machines have returned.
     async fn pages(&self) -> Cause {
-        // A rebuilt journal may be lost before any adapter has loaded it. The adapters have restarted for it, so they
+        // A recovered journal may be lost before any adapter has loaded it. The adapters have restarted for it, so they
         // cannot say any more what they have acknowledged.
         let is_unloaded = || !self.ledger.has_answers_of(self.members.generation());
         let may_remain = |cause: &Cause| match cause {
-            // Otherwise, a rebuild loses nothing unless an adapter has failed.
+            // Otherwise, a recovery loses nothing unless an adapter has failed.
             Cause::MaxLoss => is_unloaded() || self.ledger.has_adapter_failed(),
             Cause::NoSource => is_unloaded(),
             _ => false,

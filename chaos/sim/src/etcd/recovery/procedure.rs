@@ -1,5 +1,6 @@
 //! The end of a world with an operator, who now follows `lost-majority.md` and `cannot-continue.md`. Whatever went
-//! before, every adapter must then serve the same journal, with all writes that the rescued adapters had.
+//! before, every adapter must then serve the same journal, with all writes that the adapters of the
+//! recovered journal had.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -7,15 +8,21 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use bytes::Bytes;
 use etcd_recovery::archive::moment::Moment;
+use etcd_recovery::blocked::Cause;
+use etcd_recovery::recover::{Outcome, Verdict};
 use etcd_replica::boot::find;
-use journal_client::{Description, FillingKind, ReadJournal};
+use journal_client::{Description, FillingKind};
 use tokio::time::timeout;
 
 use super::adapters::Adapter;
 use super::ledger::Excuse;
+use super::operator::Flags;
 use super::sources::{Kill, Source};
 use super::{OPERATOR, RECOVERS, Recovery, name};
 use crate::etcd::machine::End;
+
+/// How often the operator runs `recover`, and does what it says.
+const ATTEMPTS: u32 = 12;
 
 impl Adapter {
     fn may_run_on(&self, journal: &Description) -> bool {
@@ -26,7 +33,6 @@ impl Adapter {
 impl Recovery {
     pub(super) async fn follow_the_documentation(&mut self) -> anyhow::Result<()> {
         self.log("follows the documentation");
-        self.is_careful = true;
         self.stop_strays().await;
         for number in 0..self.adapters.len() {
             self.point_at_site(number).await;
@@ -34,19 +40,22 @@ impl Recovery {
         }
         self.point_archiver_at_site();
         if !self.has_majority().await {
-            self.start_new(true).await?;
+            self.start_empty_beside_members().await;
         }
-        let mut rescued = BTreeSet::new();
-        if !self.is_usable().await {
-            rescued = self.rescue().await?;
-            let journal = self.look_at_journal().await.context("the restored journal cannot be described")?;
-            for number in 0..self.adapters.len() {
-                // After an empty journal or a copy, the adapters may belong to two clusters. Only one can go on, so the
-                // operator empties the data directories of the other. An adapter of the restored cluster must follow.
-                let adapter = &self.adapters[number];
-                if !adapter.may_run_on(&journal) && adapter.recorded().is_some_and(|it| it.lineage != journal.lineage) {
-                    self.end_adapter(number, End::KillEmpty).await;
-                }
+        let rescued = self.recover_by_the_page().await?;
+        let journal = self.look_at_journal().await.context("the journal cannot be described")?;
+        // An empty journal is of no use to adapters that refuse to begin a cluster.
+        let is_new = self.is_empty().await && journal.generation == 0;
+        if is_new {
+            self.ledger.allow(Excuse::EmptyJournal);
+            self.joins_existing = false;
+        }
+        for number in 0..self.adapters.len() {
+            self.point_at_site(number).await;
+            // An adapter may remember a journal of which no copy is left.
+            let adapter = &self.adapters[number];
+            if is_new || !adapter.may_run_on(&journal) && adapter.keys().is_empty() {
+                self.end_adapter(number, End::KillEmpty).await;
             }
         }
         let served = self.all_serve().await?;
@@ -55,37 +64,60 @@ impl Recovery {
         Ok(())
     }
 
-    /// Whether the site has a journal on which all adapters may run.
-    async fn is_usable(&self) -> bool {
-        let Some(journal) = self.look_at_journal().await else { return false };
-        // An empty journal is of no use to adapters that refuse to begin a cluster.
-        let is_unused = self.adapters.iter().all(|adapter| adapter.keys().is_empty())
-            && (journal.generation == 0 || self.is_empty().await);
-        let cluster = self.client(OPERATOR);
-        let answers = timeout(Duration::from_secs(3), cluster.journal_with_id(journal.id).check_tail()).await;
-        matches!(answers, Ok(Ok(_))) && !is_unused && self.adapters.iter().all(|adapter| adapter.may_run_on(&journal))
+    /// Runs `recover` until it succeeds. Returns the keys that the adapters of the recovered journal held.
+    async fn recover_by_the_page(&mut self) -> anyhow::Result<BTreeSet<Bytes>> {
+        let mut flags = Flags { places: 1.0, ..Flags::default() };
+        for attempt in 0..ATTEMPTS {
+            let stores: Vec<_> = self.adapters.iter().map(|it| (it.recorded(), it.keys())).collect();
+            // An adapter without a store is silent until it has a journal.
+            let empty = self.adapters.iter().filter(|it| it.keys().is_empty());
+            flags.gone = empty.map(|it| it.machine.host.address()).collect();
+            let blocked = match self.recover(&flags, Kill::Never).await {
+                Ok(Outcome::Recovered(report)) => {
+                    // After a fork, an adapter of the same journal may hold the other history.
+                    let continued = stores
+                        .into_iter()
+                        .filter(|(it, _)| *it == Some(report.old) && report.verdict != Verdict::Forked);
+                    return Ok(continued.flat_map(|(_, keys)| keys).collect());
+                }
+                Ok(_) => return Ok(BTreeSet::new()),
+                Err(blocked) => blocked,
+            };
+            match blocked.cause {
+                Cause::Forked => flags.continues = self.draw_copy(attempt < ATTEMPTS / 2),
+                // The first failure may come from nodes that are still starting.
+                Cause::MayReturn | Cause::HasLeader if attempt == 0 => {}
+                Cause::MayReturn | Cause::HasLeader if !self.has_majority().await => self.start_new(true).await?,
+                Cause::MayReturn | Cause::NoSource => {
+                    if !self.go_back().await? {
+                        return Ok(BTreeSet::new());
+                    }
+                    flags.places = 0.0;
+                }
+                _ => {}
+            }
+        }
+        anyhow::bail!("`recover` has failed {ATTEMPTS} times")
     }
 
-    /// Whether the site's journal has no entry, as after the salvage of a node that had received none.
+    /// Whether the site's journal has no entry.
     async fn is_empty(&self) -> bool {
         let is_unused = async { find::is_unused(&self.client(OPERATOR).journal(&name()).await?).await };
         matches!(timeout(Duration::from_secs(3), is_unused).await, Ok(Ok(true)))
     }
 
-    /// Restores from the best source. Returns the keys that the adapters of that source's journal held.
-    async fn rescue(&mut self) -> anyhow::Result<BTreeSet<Bytes>> {
-        // The pages say to run a failed command again. It fails, for example, if its adapter restarts meanwhile.
-        if let Some(held) = RECOVERS.until("a restore succeeds", async || self.restore_from_adapters().await).await? {
-            return Ok(held);
+    /// Restores any earlier state, because the latest journal has no usable copy. If there is none, begins anew, and
+    /// returns `false`.
+    async fn go_back(&mut self) -> anyhow::Result<bool> {
+        if !self.has_majority().await {
+            self.start_new(true).await?;
         }
-        let mut sources =
-            vec![Source::Journal(name().to_string(), Moment::Newest), Source::Archive(None, Moment::Newest)];
-        sources.extend(self.stopped_disks().into_iter().map(Source::Salvage));
+        let mut sources: Vec<_> = (0..self.adapters.len()).map(Source::Adapter).collect();
+        sources.extend([Source::Journal(name().to_string(), Moment::Newest), Source::Archive(None, Moment::Newest)]);
         sources.extend((0..self.snapshots.len()).rev().map(Source::Snapshot));
         for source in sources {
             match self.restore(&source, FillingKind::Replacement, Kill::Never).await {
-                Ok(()) if self.is_empty().await => self.log("finds the restored journal empty"),
-                Ok(()) => return Ok(BTreeSet::new()),
+                Ok(()) => return Ok(true),
                 Err(error) => self.log(format_args!("gets: {error:#}")),
             }
         }
@@ -98,24 +130,7 @@ impl Recovery {
             self.point_at_site(number).await;
             self.end_adapter(number, End::KillEmpty).await;
         }
-        Ok(BTreeSet::new())
-    }
-
-    /// Restores from the adapters of the newest cluster, if any adapter has keys. Each of them must answer, also
-    /// without a journal. Returns the keys that the adapters of the source's journal held.
-    async fn restore_from_adapters(&mut self) -> anyhow::Result<Option<BTreeSet<Bytes>>> {
-        let stores =
-            self.adapters.iter().enumerate().filter_map(|(number, it)| Some((number, it.recorded()?, it.keys())));
-        let stores: Vec<_> = stores.filter(|(.., keys)| !keys.is_empty()).collect();
-        let Some((_, newest, _)) = stores.iter().max_by_key(|(_, journal, _)| journal.generation) else {
-            return Ok(None);
-        };
-        let named = stores.iter().filter(|(_, journal, _)| journal.lineage == newest.lineage);
-        let source = Source::Adapters(named.map(|(number, ..)| *number).collect());
-        self.restore(&source, FillingKind::Replacement, Kill::Never).await?;
-        let source = self.look_at_journal().await.and_then(|restored| restored.filled_from);
-        let source = source.context("the restored journal names no source")?;
-        Ok(Some(stores.into_iter().filter(|(_, it, _)| it.key == source.key).flat_map(|(.., keys)| keys).collect()))
+        Ok(false)
     }
 
     /// Waits until every adapter takes a write, and then lists the same keys. Returns these keys.

@@ -1,6 +1,6 @@
-//! The story `mixed`: a majority is lost, and the operator restores although the archiver rebuilds by itself.
+//! The story `mixed`: a majority is lost, and the operator restores although the archiver recovers by itself.
 //!
-//! A restore and a rebuild *race* if both are between reading their source and publishing at the same time. That takes
+//! A restore and a recovery *race* if both are between reading their source and publishing at the same time. That takes
 //! less than a second, so the operator aims at it. The output counts the races, and who published.
 
 use std::time::Duration;
@@ -13,7 +13,7 @@ use super::faults::Fault;
 use super::sources::Source;
 use super::{HOLD, Recovery, Wait};
 
-/// The operator's wait for the rebuild, which may also be blocked.
+/// The operator's wait for the recovery, which may also be blocked.
 const PATIENCE: Wait = Wait { within: HOLD.saturating_mul(6), every: Duration::from_millis(10) };
 
 /// The moment at which a restore began to read its source.
@@ -39,31 +39,36 @@ impl Recovery {
             if self.rng.random_bool(0.3) {
                 self.hit_adapters().await;
             }
-            // The operator may set the survivors' data aside, at any step of the rebuild that retires them.
+            // The operator may set the survivors' data aside, at any step of the recovery that retires them.
             if self.rng.random_bool(0.3) {
                 self.pause(Duration::ZERO, HOLD * 2).await;
                 self.start_new_nodes().await?;
             }
-            let adapters = self.rng.random_bool(0.5).then(|| Source::Adapters(self.running_adapters()));
-            self.await_rebuild().await;
+            let adapter = self.running_adapters().pop().filter(|_| self.rng.random_bool(0.5)).map(Source::Adapter);
+            self.await_recovery().await;
             if !self.has_majority().await {
                 self.start_new_nodes().await?;
             }
-            self.restore_somehow(adapters).await;
+            if self.rng.random_bool(0.8) {
+                self.restore_somehow(adapter).await;
+            } else {
+                self.recover_somehow().await;
+            }
             self.wait_or_hurry().await;
         }
         Ok(())
     }
 
-    /// Returns a short time after the nodes have formed a new cluster, or after the rebuild has begun to read.
-    async fn await_rebuild(&mut self) {
+    /// Returns a short time after the nodes have formed a new cluster, in most cases only if the archiver has read its
+    /// source.
+    async fn await_recovery(&mut self) {
         let (is_first, fills) = (self.rng.random_bool(0.3), &self.surroundings.fills);
         let is_due = async || {
-            ensure!(fills.is_under_way() || is_first && self.world.leader(0).is_some() && self.has_majority().await);
+            ensure!((fills.is_under_way() || is_first) && self.world.leader(0).is_some() && self.has_majority().await);
             Ok(())
         };
-        let _ = PATIENCE.until("the rebuild reads", is_due).await;
-        let longest = if is_first { 1000 } else { *[10, 100, 400].choose(&mut self.rng).expect("not empty") };
+        let _ = PATIENCE.until("the recovery reads", is_due).await;
+        let longest = *[400, 1000, 1500].choose(&mut self.rng).expect("not empty");
         self.pause(Duration::ZERO, Duration::from_millis(longest)).await;
     }
 
@@ -76,23 +81,23 @@ impl Recovery {
         }
     }
 
-    /// Counts a race if a rebuild was under way during the restore that has just ended.
+    /// Counts a race if a recovery was under way during the restore that has just ended.
     pub(super) async fn count_race(&self, start: Start) {
         let fills = &self.surroundings.fills;
         if fills.begun.get() == start.fills_ended {
             return;
         }
         let has_ended = async || (!fills.is_under_way()).then_some(()).context("it goes on");
-        let _ = PATIENCE.until("the rebuild ends its attempt", has_ended).await;
+        let _ = PATIENCE.until("the recovery ends its attempt", has_ended).await;
         let generation = self.look_at_journal().await.map_or(0, |journal| journal.generation);
         let is_restored = generation >= start.now_ms && self.ledger.is_restored(generation);
         let outcome = match (is_restored, fills.published.get() > start.fills_published) {
             (true, false) => "race-restore-published",
-            (false, true) => "race-rebuild-published",
+            (false, true) => "race-recovery-published",
             (true, true) => "race-both-published",
             (false, false) => "race-neither-published",
         };
-        self.world.trace.counted("race", "a restore and a rebuild were under way at once");
+        self.world.trace.counted("race", "a restore and a recovery were under way at once");
         self.world.trace.counted(outcome, format_args!("generation {generation}"));
     }
 }

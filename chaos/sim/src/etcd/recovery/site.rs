@@ -115,12 +115,13 @@ impl Recovery {
 
     /// Mounts the missing volumes again. The data that their nodes have written meanwhile is lost.
     ///
-    /// After a rebuild, one node of the new cluster keeps its disk, and can be reached. Without it, nothing could tell the
-    /// old nodes that they are superseded, and no design could keep them from serving an adapter that knows no better.
+    /// After a recovery, one node of the new cluster keeps its disk, and can be reached. Without it, nothing could tell
+    /// the old nodes that they are superseded, and no design could keep them from serving an adapter that knows no
+    /// better.
     pub(super) async fn return_volumes(&mut self) {
         self.members.look();
         let mut witness = None;
-        if self.count("rebuild") > 0 {
+        if self.count("recovery") > 0 {
             let knows = |slot: &Slot| self.members.has_newest_journal(&slot.machine);
             let knowing = (0..self.slots.len()).filter(|slot| knows(&self.slots[*slot]));
             witness = knowing.min_by_key(|slot| self.slots[*slot].volume.is_some());

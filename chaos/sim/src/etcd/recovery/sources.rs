@@ -1,31 +1,26 @@
-//! The operator's `etcd-adapter restore` and `journal salvage`. Both are the production code, without their flags.
+//! The operator's `etcd-adapter restore`. It is the production code, without its flags.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::io::{Cursor, Empty};
-use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering::Relaxed;
 use std::task::Poll;
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::Context;
 use bytes::Bytes;
 use etcd_file::{Reader, Tail};
 use etcd_recovery::archive::moment::Moment;
 use etcd_recovery::archive::store::Timeline;
 use etcd_recovery::recover::Work;
-use etcd_recovery::restore::{self, Past, Print, read_furthest, read_store};
+use etcd_recovery::restore::{self, Past, Print, read_adapter, read_store};
 use etcd_recovery::transfer::remote::Dialer;
 use etcd_recovery::transfer::{Content, Destination};
 use etcd_replica::env::{DataDirectory, InMemory};
 use etcd_replica::store::Store;
 use journal_client::{Cluster, Description, FillingKind, ReadJournal, Stage};
-use journal_log::disk::fault::FaultDisk;
-use journal_server::salvage::salvage;
 use proto::Position;
 use rand::Rng;
 use rand::seq::IndexedRandom;
@@ -34,7 +29,6 @@ use tokio::time::{sleep, timeout};
 use super::site::connect;
 use super::states::State;
 use super::{OPERATOR, Recovery, name};
-use crate::node::DATA_DIR;
 use crate::planted_bugs::PlantedBug;
 use crate::wire::EndOf;
 
@@ -43,8 +37,8 @@ const PATIENCE: Duration = Duration::from_secs(3);
 
 /// What `--from` names.
 pub enum Source {
-    /// Running adapters, of which the command takes the furthest.
-    Adapters(Vec<usize>),
+    /// A running adapter.
+    Adapter(usize),
     /// The data directory of a stopped adapter, or a store that an adapter has set aside.
     Directory(Arc<InMemory>),
     /// One of the saved snapshot files.
@@ -53,22 +47,17 @@ pub enum Source {
     Archive(Option<Timeline>, Moment),
     /// A running or closed journal.
     Journal(String, Moment),
-    /// The disk of a stopped node.
-    Salvage(FaultDisk),
 }
 
 impl std::fmt::Display for Source {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Source::Adapters(numbers) => {
-                write!(f, "the adapters {:?}", Vec::from_iter(numbers.iter().map(|it| it + 1)))
-            }
+            Source::Adapter(number) => write!(f, "the adapter {}", number + 1),
             Source::Directory(_) => write!(f, "a data directory"),
             Source::Snapshot(number) => write!(f, "the snapshot {number}"),
             Source::Archive(None, moment) => write!(f, "the archive at {moment}"),
             Source::Archive(Some(timeline), moment) => write!(f, "the archive's timeline {timeline} at {moment}"),
             Source::Journal(name, moment) => write!(f, "the journal {name} at {moment}"),
-            Source::Salvage(_) => write!(f, "a node's disk"),
         }
     }
 }
@@ -87,8 +76,8 @@ impl Recovery {
     pub(super) async fn draw_source(&mut self) -> Option<Source> {
         let number = self.rng.random_range(0..self.adapters.len());
         let machine = self.adapters[number].machine.clone();
-        match self.rng.random_range(0..7) {
-            0 => machine.apply_status().map(|_| Source::Adapters(vec![number])),
+        match self.rng.random_range(0..5) {
+            0 => machine.apply_status().map(|_| Source::Adapter(number)),
             1 => {
                 let (directory, _) = machine.directory();
                 let mut directories = directory.kept_directories();
@@ -107,7 +96,7 @@ impl Recovery {
                     Source::Archive(Some(timeline), self.moment_before(end))
                 })
             }
-            4 => {
+            _ => {
                 let cluster = self.client(OPERATOR);
                 let mut journals = timeout(PATIENCE / 3, cluster.admin().list()).await.ok()?.ok()?;
                 journals.retain(|it| {
@@ -117,7 +106,6 @@ impl Recovery {
                 let end = cluster.journal_with_id(journal.id).describe().await.ok()?.tail;
                 Some(Source::Journal(journal.name.clone(), self.moment_before(end)))
             }
-            _ => self.stopped_disks().choose(&mut self.rng).cloned().map(Source::Salvage),
         }
     }
 
@@ -135,20 +123,18 @@ impl Recovery {
         Some(journal)
     }
 
-    /// Runs a restore or a salvage.
+    /// Runs a restore.
     pub(super) async fn restore(&mut self, source: &Source, kind: FillingKind, kill: Kill) -> anyhow::Result<()> {
         // The last request of a killed command may or may not have arrived.
         let in_flight = Duration::from_millis(self.rng.random_range(0..4));
         // Each run gets a time of its own, by which the ledger finds the run that published a journal.
         sleep(Duration::from_millis(1)).await;
         self.log(format_args!("restores from {source} as {kind:?}, killed: {kill:?}"));
-        let is_salvage = matches!(source, Source::Salvage(_));
-        self.ledger.restore_begins(is_salvage);
+        self.ledger.restore_begins();
         let (trace, (cluster, dialer)) = (&self.world.trace, connect(&self.world, OPERATOR, self.addresses()));
-        let (start, has_read, has_missed_adapter) = (Cell::new(None), Cell::new(is_salvage), AtomicBool::new(false));
+        let (start, has_read) = (Cell::new(None), Cell::new(false));
         let print = |line: String| {
             trace.event(format_args!("the command prints: {line}"));
-            has_missed_adapter.fetch_or(line.contains("could not be asked"), Relaxed);
             if self.world.bug != Some(PlantedBug::LossUnreported) {
                 self.ledger.restore_prints(&line);
             }
@@ -156,7 +142,6 @@ impl Recovery {
         let read = async {
             start.set(Some(self.start_of_restore()));
             let content = timeout(PATIENCE * 2, self.read(source, &cluster, &dialer, &print)).await??;
-            ensure!(!(self.is_careful && has_missed_adapter.load(Relaxed)), "an adapter does not hand out its store");
             has_read.set(true);
             Ok(((), content))
         };
@@ -164,23 +149,9 @@ impl Recovery {
             destination.publish(content, trace.wall_clock_ms(), &mut |_, _| ()).await
         };
         let command = async {
-            if let Source::Salvage(disk) = source {
-                let (fs, replace, now_ms) =
-                    (disk.fork().mount(), kind == FillingKind::Replacement, trace.wall_clock_ms());
-                return salvage(fs, Path::new(DATA_DIR), &cluster, &[name()], replace, now_ms, &mut &print).await;
-            }
             restore::run(&Destination::new(cluster.clone(), name(), kind), read, publish, &print).await.map(drop)
         };
-        let (closed, mut steps) = (self.closed_journals(), 0);
-        let is_killed = || {
-            let (counts, limit) = match kill {
-                Kill::Never => return false,
-                Kill::AfterSteps(limit) => (has_read.get(), limit),
-                Kill::AfterClosing(limit) => (self.closed_journals() > closed, limit),
-            };
-            steps += u32::from(counts);
-            steps > limit
-        };
+        let is_killed = self.killer(kill, || has_read.get());
         let ended = timeout(PATIENCE * 4, run_until(is_killed, in_flight, command)).await;
         self.world.wire.end(OPERATOR, EndOf::Process);
         if let Some(start) = start.get().filter(|_| kind == FillingKind::Replacement) {
@@ -189,6 +160,20 @@ impl Recovery {
         let journal = self.look_at_journal().await.map(|it| (it.id, it.generation, it.closed));
         self.log(format_args!("sees the journal, its generation, and whether it is closed: {journal:?}"));
         ended.ok().flatten().context("the command is killed")?
+    }
+
+    /// Says before each step of a command whether the command is killed.
+    pub(super) fn killer(&self, kill: Kill, has_read: impl Fn() -> bool) -> impl FnMut() -> bool {
+        let (closed, mut steps) = (self.closed_journals(), 0);
+        move || {
+            let (counts, limit) = match kill {
+                Kill::Never => return false,
+                Kill::AfterSteps(limit) => (has_read(), limit),
+                Kill::AfterClosing(limit) => (self.closed_journals() > closed, limit),
+            };
+            steps += u32::from(counts);
+            steps > limit
+        }
     }
 
     /// Reads a source, and gives its content to the ledger.
@@ -201,10 +186,9 @@ impl Recovery {
     ) -> anyhow::Result<Content> {
         let Work { env, file, .. } = Work::in_memory();
         let content = match source {
-            Source::Adapters(numbers) => {
-                let addresses = Vec::from_iter(numbers.iter().map(|it| self.adapters[*it].machine.host.address()));
-                let addresses = Vec::from_iter(addresses.iter().map(String::as_str));
-                read_furthest(&addresses, |address| Ok((address, dialer.clone())), file, &env, print).await?
+            Source::Adapter(number) => {
+                let address = self.adapters[*number].machine.host.address();
+                read_adapter((&address, dialer.clone()), file, &env, print).await?
             }
             Source::Snapshot(number) => {
                 let (mut reader, store) =
@@ -226,7 +210,6 @@ impl Recovery {
             Source::Journal(name, moment) => {
                 Past::of_journal(cluster, &name.parse()?, *moment).await?.replay(&env).await?
             }
-            Source::Salvage(_) => bail!("only a salvage reads a node's disk"),
         };
         let Some(claim) = content.source else {
             self.world.invariants.violated(format!("{source} does not name its journal"));
@@ -254,7 +237,7 @@ fn keys_of(content: &Content) -> anyhow::Result<BTreeMap<Bytes, i64>> {
 }
 
 /// Runs a command, and asks `is_killed` before each of its steps. Drops a killed command after `delay`.
-async fn run_until<T>(
+pub async fn run_until<T>(
     mut is_killed: impl FnMut() -> bool,
     delay: Duration,
     command: impl Future<Output = T>,

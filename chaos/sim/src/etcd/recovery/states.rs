@@ -1,7 +1,7 @@
 //! The tree of all states that a world has shown.
 //!
 //! Each write creates a key of its own, and no key is ever changed. So a state is a chain of writes, and all states of
-//! a world form a tree, which branches wherever a restore or a rebuild went back.
+//! a world form a tree, which branches wherever a restore or a recovery went back.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -16,18 +16,18 @@ use crate::profile::Profile;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Story {
-    /// Random disasters, and an operator who makes mistakes. The world has two sites, no spares and no rebuild.
+    /// Random disasters, and an operator who makes mistakes. The world has two sites, no spares and no recovery.
     Disasters,
     /// Random faults, and no operator.
     Healing,
-    /// Random faults, and an operator whose restore races the rebuild.
+    /// Random faults, and an operator whose restore races the recovery.
     Mixed,
     /// A spare takes the place of a dead voter within 40 s, and the voter returns as a spare. This story alone runs with
     /// the default of `replace-after`.
     VoterKilled,
     /// Each node in turn is down for longer than `replace-after`. No node gets its data anew.
     RollingReboot,
-    /// Partitions of random shapes, each longer than all waits, cause no rebuild and no removal.
+    /// Partitions of random shapes, each longer than all waits, cause no recovery and no removal.
     Partitions,
     /// The spare or the catalogue's leader dies during an exchange.
     BrokenExchange,
@@ -50,8 +50,8 @@ pub enum Story {
     /// The old majority runs on behind a partition, and the fence denies it. The old side is superseded, and the loss is
     /// reported.
     TwinsDenied,
-    /// Two archivers rebuild, and are killed at random steps. An adapter starts in the middle.
-    RebuildersKilled,
+    /// Two archivers recover, and are killed at random steps. An adapter starts in the middle.
+    RecoverersKilled,
 }
 
 /// The checks that a cluster needs to judge a node: twice `replace-after`.
@@ -98,7 +98,7 @@ impl Story {
 impl Recovery {
     /// Injects the faults of a story. Returns the kinds of events that must never have happened when the world ends.
     pub(super) async fn tell(&mut self, story: Story) -> anyhow::Result<&'static [&'static str]> {
-        const NOTHING_COPIED: &[&str] = &["admit", "remove", "retirement", "rebuild", "page", "lost-write"];
+        const NOTHING_COPIED: &[&str] = &["admit", "remove", "retirement", "recovery", "page", "lost-write"];
         const NOTHING_LOST: &[&str] = &["page", "lost-write"];
         self.members.look();
         let voter = *self.voters().choose(&mut self.rng).context("the cluster has no voters")?;
@@ -171,7 +171,7 @@ impl Recovery {
             Story::OnlyAdapters => {
                 self.adapters[0].put().await;
                 self.lose_disks(&(0..self.slots.len()).collect::<Vec<_>>(), false).await;
-                self.expect("rebuild", 1).await?;
+                self.expect("recovery", 1).await?;
                 NOTHING_LOST
             }
             Story::OnlyArchive => {
@@ -179,13 +179,13 @@ impl Recovery {
                 (0..self.adapters.len()).for_each(|adapter| self.stop_adapter(adapter, End::Power));
                 self.lose_disks(&(0..self.slots.len()).collect::<Vec<_>>(), false).await;
                 self.restart_all();
-                self.expect("rebuild", 1).await?;
+                self.expect("recovery", 1).await?;
                 &["page"]
             }
             Story::TwinsFenced => {
                 let slots = self.majority();
                 self.make_twins(&slots);
-                // In this time a rebuild would be complete, and both sides would take writes.
+                // In this time a recovery would be complete, and both sides would take writes.
                 sleep(HOLD * 9).await;
                 ensure!(self.count("fence-refusal") > 0, "the fence has not refused");
                 ensure!(self.count("retirement") == 0, "a node retired although the fence refused");
@@ -195,8 +195,8 @@ impl Recovery {
                 self.twins_denied().await?;
                 &["page"]
             }
-            Story::RebuildersKilled => {
-                self.rebuilders_killed().await?;
+            Story::RecoverersKilled => {
+                self.recoverers_killed().await?;
                 NOTHING_LOST
             }
         })
@@ -268,7 +268,7 @@ impl Recovery {
         self.lose_disks(&slots, false).await;
         self.reconnect();
         self.restart_all();
-        self.expect("rebuild", 1).await
+        self.expect("recovery", 1).await
     }
 
     async fn deposed_survivor(&mut self) -> anyhow::Result<()> {
@@ -284,14 +284,14 @@ impl Recovery {
         let others: Vec<usize> = (0..self.slots.len()).filter(|slot| *slot != leader).collect();
         self.lose_disks(&others, false).await;
         self.reconnect();
-        self.expect("rebuild", 1).await
+        self.expect("recovery", 1).await
     }
 
     async fn twins_denied(&mut self) -> anyhow::Result<()> {
         let slots = self.majority();
         self.ledger.allow(Excuse::FenceLies);
         self.make_twins(&slots);
-        self.expect("rebuild", 1).await?;
+        self.expect("recovery", 1).await?;
         // Both sides take writes now.
         self.write_through(1, EXPECTED).await?;
         self.write_through(0, EXPECTED).await?;
@@ -301,7 +301,7 @@ impl Recovery {
         self.heals().await
     }
 
-    async fn rebuilders_killed(&mut self) -> anyhow::Result<()> {
+    async fn recoverers_killed(&mut self) -> anyhow::Result<()> {
         self.archivers[1].restart();
         let slots = self.majority();
         self.leave_behind_all_but(&slots).await;
@@ -316,6 +316,6 @@ impl Recovery {
             self.pause(Duration::ZERO, HOLD * 2).await;
             self.restart_all();
         }
-        self.expect("rebuild", 1).await
+        self.expect("recovery", 1).await
     }
 }
