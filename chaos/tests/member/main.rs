@@ -7,6 +7,7 @@
 
 mod changes;
 mod directory;
+mod forks;
 mod grow;
 mod health;
 mod installers;
