@@ -190,6 +190,7 @@ impl SimNode {
     /// Runs for ever: starts the server process while the node is enabled, and cleans up when the process ends.
     /// Looks at the process at intervals of `every`.
     pub async fn supervise(self: Arc<Self>, every: Duration) {
+        let mut had_met_fork = false;
         loop {
             sleep(every).await;
             let (running, enabled, wipe) = {
@@ -206,6 +207,10 @@ impl SimNode {
             }
             match running {
                 Some(server) => {
+                    let has_met_fork = server.groups().is_some_and(|it| !it.shared().peers.forks().met().is_empty());
+                    if !std::mem::replace(&mut had_met_fork, has_met_fork) && has_met_fork {
+                        self.trace.counted("fork", &self.name);
+                    }
                     if self.disk().is_stopped() {
                         let end = self.state.lock().stopping.take().unwrap_or(End::Power);
                         self.end(end, "stopped during a disk operation");

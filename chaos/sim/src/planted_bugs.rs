@@ -46,12 +46,12 @@ pub enum PlantedBug {
     SurvivorWins,
     /// A follower answers a tail check from its own log and that of the other follower.
     QuorumRead,
-    /// A follower delivers too early, or a tail check ignores that followers deliver early.
+    /// A follower delivers too early, a tail check ignores that followers deliver early, or a node overlooks a fork.
     Raft(Flaw),
 }
 
 impl PlantedBug {
-    pub const ALL: [(&'static str, PlantedBug); 21] = [
+    pub const ALL: [(&'static str, PlantedBug); 22] = [
         ("nothing-synced", PlantedBug::NothingSynced),
         ("segments-not-synced", PlantedBug::SegmentsNotSynced),
         ("cache-trusted", PlantedBug::CacheTrusted),
@@ -73,6 +73,7 @@ impl PlantedBug {
         ("announced-answered", PlantedBug::Raft(Flaw::AnnouncedAnswered)),
         ("unsynced-announced", PlantedBug::Raft(Flaw::Unsynced)),
         ("earlier-term", PlantedBug::Raft(Flaw::EarlierTerm)),
+        ("readers-uncompared", PlantedBug::Raft(Flaw::ReadersUncompared)),
     ];
 }
 

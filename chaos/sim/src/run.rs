@@ -85,7 +85,11 @@ fn run_here(seed: u64, options: Options) -> Outcome {
         }
         trace.event(format_args!("seed {seed}: {profile:?}"));
         let world = World::new(&mut rng, profile, options.bug, trace.clone());
-        let verdict = match simulate(&world, &mut rng, options.scenario).await {
+        let ended = simulate(&world, &mut rng, options.scenario).await;
+        if trace.happened().contains_key("fork") && !trace.happened().contains_key("two-histories") {
+            world.invariants.violated("a fork was reported, although no majority has gone back in time".into());
+        }
+        let verdict = match ended {
             Ok(verdict) => match world.invariants.violations() {
                 broken if broken.is_empty() => Ok(verdict),
                 broken => Err(broken),

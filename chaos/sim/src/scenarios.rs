@@ -86,7 +86,7 @@ const fn ms(ms: u64) -> Duration {
 }
 
 impl Scenario {
-    pub const ALL: [(&'static str, Scenario); 58] = [
+    pub const ALL: [(&'static str, Scenario); 59] = [
         ("commit-hint", Scenario::CommitHint),
         ("wiped-voter", Scenario::WipedVoter),
         ("page-cache", Scenario::PageCache),
@@ -107,6 +107,7 @@ impl Scenario {
         ("disasters", Scenario::Recovery(Story::Disasters)),
         ("healing", Scenario::Recovery(Story::Healing)),
         ("mixed", Scenario::Recovery(Story::Mixed)),
+        ("images", Scenario::Recovery(Story::Images)),
         ("voter-killed", Scenario::Recovery(Story::VoterKilled)),
         ("rolling-reboot", Scenario::Recovery(Story::RollingReboot)),
         ("partitions", Scenario::Recovery(Story::Partitions)),

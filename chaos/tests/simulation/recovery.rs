@@ -1,6 +1,7 @@
 //! The simulation of lost disks. The environment variable `SIM_DISASTER_SEEDS` sets the number of random worlds with an
 //! operator, of which a quarter are mixed. `SIM_HEALING_SEEDS` sets the number of those without, `SIM_STORY_SEEDS` the
-//! number of worlds for each story, and `SIM_FIRST` the first seed.
+//! number of worlds for each story, `SIM_IMAGE_SEEDS` that of worlds with old disk images, and `SIM_FIRST` the first
+//! seed.
 
 use super::{assert_found, number, share_of, sim, text, trace_of};
 
@@ -45,6 +46,18 @@ fn a_restore_may_race_a_recovery() {
     }
     if count >= 100 {
         assert_happened(&output_text, &["race-restore-published", "race-recovery-published"]);
+    }
+}
+
+#[test]
+fn no_revision_has_two_meanings_unless_a_fork_is_reported() {
+    let count = number("SIM_IMAGE_SEEDS", share_of(20));
+    let output_text = run("images", count);
+    if count >= 20 {
+        assert_happened(&output_text, &["fork", "ended-fork", "rolled"]);
+    }
+    if count >= 100 {
+        assert_happened(&output_text, &["healed-by-itself", "trimmed-fork", "mistyped-address"]);
     }
 }
 
@@ -96,6 +109,7 @@ fn planted_bugs_of_recovery_are_found() {
         ("clock-stopped", "disasters", 100, "has two meanings"),
         ("past-forgotten", "disasters", 100, "which is not a later one"),
         ("kept-deleted", "disasters", 100, "destroyed its copy"),
+        ("readers-uncompared", "images", 30, "every holder reports the fork"),
         ("survivor-wins", "twins-fenced", 3, "a lost write is not in the report"),
         ("silence-as-evidence", "twins-fenced", 3, "a generation answers after its successor"),
     ] {

@@ -12,8 +12,9 @@ use etcd_replica::apply::{Fatal, SharedApplyStatus};
 use etcd_replica::boot::Replaced;
 use etcd_replica::config::{Config, OwnNode, Url};
 use etcd_replica::env::{DataDirectory, Drive, Env, InMemory, Random, WallClock};
+use etcd_replica::linearizable::Shorter;
 use etcd_replica::store::Store;
-use etcd_server::adapter::Adapter;
+use etcd_server::adapter::{Adapter, fork_of};
 use etcd_server::front::listen::ClientListener;
 use etcd_state::mvcc::At;
 use journal_client::Journal;
@@ -270,12 +271,15 @@ impl Machine {
         }
     }
 
-    /// Handles a failure of the adapter as the real program does. If the adapter's journal was replaced, or its store
-    /// has diverged or is so old that the next entries were trimmed (a gap), the program restarts with a new store.
-    /// After any other failure, it exits.
+    /// Handles a failure of the adapter as the real program does. If the adapter's journal was replaced or has forked,
+    /// or its store has diverged or is so old that the next entries were trimmed (a gap), the program restarts with a
+    /// new store. After any other failure, it exits.
     async fn failed(&self, error: anyhow::Error, adapter: Adapter) {
         let reason = format!("{error:#}");
-        if error.is::<Replaced>() {
+        if error.is::<Replaced>() || error.is::<Shorter>() || fork_of(&error).is_some() {
+            if fork_of(&error).is_some() {
+                self.trace.counted("fork", &self.name);
+            }
             self.trace.event(format_args!("{} restarts: {reason}", self.name));
             let config = self.state.lock().config.clone();
             return match adapter.replace_store(&config, error).await {

@@ -32,7 +32,7 @@ const CLIENTS: Host = Host(111);
 /// The first host number of the adapters' machines.
 const FIRST_ADAPTER: u8 = 31;
 /// The time limit for a call. It is short, so that a client notices soon when its adapter serves again.
-const CALL_TIMEOUT: Duration = Duration::from_secs(1);
+pub const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
 pub struct Adapter {
@@ -45,7 +45,7 @@ pub struct Adapter {
     value_bytes: usize,
     /// Its data directory at the last look.
     held: Held,
-    history: CallHistory,
+    pub history: CallHistory,
     ledger: Ledger,
 }
 
@@ -68,6 +68,7 @@ pub fn all(world: &World, story: Story, endpoints: &[String], ledger: &Ledger, r
     let value_bytes = if rng.random_bool(0.3) { 4000 } else { 10 };
     let (pause_ms, value_bytes) = match story {
         Story::Disasters => (10..150, 2000),
+        Story::Images => (50..400, value_bytes),
         Story::Mixed => (50..600, value_bytes),
         _ => (100..1900, value_bytes),
     };
@@ -148,6 +149,12 @@ impl Adapter {
     /// The keys in its store.
     pub fn keys(&self) -> BTreeSet<Bytes> {
         keys_in(&self.machine.directory().0)
+    }
+
+    /// The keys in its store and in its kept stores.
+    pub fn all_keys(&self) -> BTreeSet<Bytes> {
+        let kept = self.machine.directory().0.kept_directories();
+        kept.iter().flat_map(|kept| keys_in(kept)).chain(self.keys()).collect()
     }
 
     /// Tells the ledger which keys have vanished from the data directory since the last look.

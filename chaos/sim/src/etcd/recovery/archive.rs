@@ -22,6 +22,10 @@ impl Recovery {
     pub(super) async fn check_archive(&mut self) -> anyhow::Result<()> {
         self.archive_catches_up().await?;
         self.archiver_tasks.shutdown().await;
+        // After a fork, the timelines may hold different histories.
+        if self.count("two-histories") > 0 {
+            self.ledger.suspend();
+        }
         let archive = self.surroundings.archive.clone();
         for (timeline, _) in archive.timelines().await? {
             let contents = archive.contents(timeline).await?;

@@ -5,6 +5,7 @@ use std::future::{pending, poll_fn};
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -107,6 +108,10 @@ impl Archiver {
         self.steps_left.set(Some(steps));
     }
 
+    pub fn is_forked(&self) -> bool {
+        self.metrics.lock().forked.load(Ordering::Relaxed) > 0
+    }
+
     /// Why the archiver pages, if it does.
     pub fn page(&self) -> Option<Cause> {
         let blocked = *self.metrics.lock().recovery_blocked.lock();
@@ -137,7 +142,8 @@ impl Archiver {
         // One archiver fills the archive. The other only recovers.
         let copying = async {
             if host == HOSTS[0] {
-                let copier = Copier::new(cluster.clone(), name(), archive.clone());
+                let copier =
+                    Copier { metrics: metrics.clone(), ..Copier::new(cluster.clone(), name(), archive.clone()) };
                 let _ =
                     Copier { every: *copy_every, checkpoint_every: *copy_every, ..copier }.run(pending::<()>()).await;
             }
@@ -214,7 +220,8 @@ impl Site for Surroundings {
     }
 }
 
-/// An adapter that has restarted without its store is not the earlier machine. It answers no call until it has a journal.
+/// An adapter that has restarted without its store is not the earlier machine. It answers no call until it has a
+/// journal.
 fn runs_with_store(adapter: &Machine) -> bool {
     let stored = adapter.directory().0.killed().open().and_then(|store| store.load());
     adapter.is_enabled() && (adapter.apply_status().is_some() || stored.is_ok_and(|state| state.is_some()))

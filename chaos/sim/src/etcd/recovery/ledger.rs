@@ -97,6 +97,8 @@ pub struct Ledger {
 #[derive(Default)]
 struct Inner {
     moment: u64,
+    /// Whether answers and copies are ignored, because they may come from either of two histories.
+    is_suspended: bool,
     allowed: BTreeSet<Excuse>,
     /// By their keys.
     journals: BTreeMap<u64, Description>,
@@ -128,6 +130,23 @@ impl Ledger {
 
     pub fn allow(&self, excuse: Excuse) {
         self.inner.lock().allowed.insert(excuse);
+    }
+
+    /// Checks all that was recorded, and ignores answers and copies until [`Ledger::resume`].
+    pub fn suspend(&self) {
+        self.check();
+        self.inner.lock().is_suspended = true;
+    }
+
+    /// Begins to record another history, in which the revisions may have other meanings.
+    pub fn resume(&self) {
+        let inner = &mut *self.inner.lock();
+        inner.states.forget_meanings();
+        (inner.writes, inner.reads, inner.copies, inner.dropped, inner.is_suspended) = Default::default();
+    }
+
+    pub fn has_answers_from(&self, adapter: &str) -> bool {
+        self.inner.lock().calls().any(|call| call.adapter == adapter)
     }
 
     pub fn fence_lies(&self) -> bool {
@@ -171,6 +190,9 @@ impl Ledger {
 
     pub fn write(&self, call: Call, key: Bytes, positions: Range<Position>) {
         let mut inner = self.inner.lock();
+        if inner.is_suspended {
+            return;
+        }
         if let Err(why) = inner.states.name(call.cluster, call.revision, Some(&key)) {
             self.invariants.violated(format!("the answer to a put: {why}"));
         }
@@ -179,12 +201,18 @@ impl Ledger {
 
     /// Records a linearizable read of all keys, each with the revision of its write.
     pub fn read(&self, call: Call, keys: BTreeMap<Bytes, i64>) {
+        if self.inner.lock().is_suspended {
+            return;
+        }
         let keys = self.state(&call.adapter, State { cluster: call.cluster, revision: call.revision, keys });
         self.inner.lock().reads.push((call, keys));
     }
 
     /// Records a copy, which claims to hold all of a journal below a position.
     pub fn copy(&self, what: String, claim: Source, state: State) {
+        if self.inner.lock().is_suspended {
+            return;
+        }
         let keys = self.state(&what, state);
         self.inner.lock().copies.push((what, claim, keys));
     }
@@ -199,7 +227,10 @@ impl Ledger {
 
     /// Records the keys that an adapter has dropped from its data directory, while it opened the journals `opened`.
     pub fn dropped(&self, adapter: &str, keys: BTreeSet<Bytes>, opened: Vec<u64>) {
-        self.inner.lock().dropped.push((adapter.to_owned(), keys, opened));
+        let mut inner = self.inner.lock();
+        if !inner.is_suspended {
+            inner.dropped.push((adapter.to_owned(), keys, opened));
+        }
     }
 
     pub fn restore_begins(&self) {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use journal_server::node::catalogue::Groups;
+use journal_server::process::fatal::ExitReason;
 use journal_server::state::Catalogue;
 use parking_lot::Mutex;
 use tokio::time::sleep;
@@ -16,6 +17,7 @@ use super::ledger::Ledger;
 use super::name;
 use crate::invariants::Invariants;
 use crate::node::SimNode;
+use crate::wire::Host;
 use crate::world::World;
 
 /// The interval between two looks. A set of voters that breaks a rule would last much longer.
@@ -34,6 +36,8 @@ pub struct Members {
 #[derive(Default)]
 struct Seen {
     clusters: BTreeMap<u128, Invariants>,
+    /// The machine whose node holds another history than the majority, until that node stops its groups.
+    forked: Option<Host>,
     /// The exchange steps of all clusters: the time in milliseconds, and the text.
     steps: BTreeSet<(u64, String)>,
     checkpoints: BTreeSet<(u128, u64)>,
@@ -90,10 +94,23 @@ impl Members {
         self.seen.lock().clusters.values().flat_map(Invariants::violations).collect()
     }
 
+    /// Begins the checks of Raft anew, because a majority has gone back in time.
+    pub fn forget_history(&self, forked: Option<Host>) {
+        self.violations().into_iter().for_each(|why| self.world.invariants.violated(why));
+        let seen = &mut *self.seen.lock();
+        (seen.clusters, seen.forked) = (BTreeMap::new(), forked);
+    }
+
     pub fn look(&self) {
         for node in &self.world.nodes {
-            let Some(groups) = node.server().and_then(|server| server.groups()) else { continue };
-            let seen = &mut *self.seen.lock();
+            let (Some(server), seen) = (node.server(), &mut *self.seen.lock()) else { continue };
+            let Some(groups) = server.groups() else {
+                seen.forked.take_if(|host| *host == node.host && node.last_exit() == Some(ExitReason::Retired));
+                continue;
+            };
+            if seen.forked == Some(node.host) {
+                continue;
+            }
             self.look_at_catalogue(seen, &node.name, &groups);
             for group in groups.all() {
                 let raft = seen.clusters.entry(groups.shared().cluster());

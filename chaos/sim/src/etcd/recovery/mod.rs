@@ -1,13 +1,14 @@
 //! Worlds in which disks are lost, and the cluster has to recover.
 //!
 //! Nodes, adapters, the archiver, `recover` and `restore` are the production code. Clients keep calling
-//! every adapter ([`adapters`]). [`ledger`] and [`members`] have the invariants. A [`Story`] says what happens. Three
+//! every adapter ([`adapters`]). [`ledger`] and [`members`] have the invariants. A [`Story`] says what happens. Four
 //! stories are random, and differ in who repairs the cluster:
 //!
 //! - **`disasters`**: an operator, who makes [`mistakes`], and at the end follows the documentation ([`procedure`]).
 //! - **`healing`**: only the cluster and the archiver's recovery. Disks, machines and zones are lost ([`faults`]). At
 //!   the end all machines return, and the cluster must heal, or page because the recovery lacks a good source.
 //! - **`mixed`**: both, so that the operator's restore races the recovery ([`race`]).
+//! - **`images`**: an operator who restarts nodes by readiness, returns them to old [`images`], and ends the fork.
 //!
 //! The long waits of production are cut to seconds, because a simulated second costs about 50 ms of CPU time. That also
 //! makes the cluster react to faults that it would otherwise sit out.
@@ -17,6 +18,7 @@ mod archive;
 mod archiver;
 mod disks;
 mod faults;
+mod images;
 mod ledger;
 mod members;
 mod mistakes;
@@ -156,7 +158,11 @@ impl Recovery {
             adapters: adapters.iter().map(|adapter| adapter.machine.clone()).collect(),
             archive: Archive::open_with("memory:///archive", [])?,
             // Under the load of `disasters`, the journal is trimmed every few seconds.
-            copy_every: Duration::from_millis(if story == Story::Disasters { 300 } else { 2000 }),
+            copy_every: Duration::from_millis(if matches!(story, Story::Disasters | Story::Images) {
+                300
+            } else {
+                2000
+            }),
             // A restarted archiver counts the outage from its own start, and would page in the story that kills it.
             max_loss: if story == Story::RecoverersKilled { HEALS.within } else { HOLD * 5 },
             twins: twins.clone(),

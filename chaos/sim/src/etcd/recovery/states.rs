@@ -42,6 +42,10 @@ impl States {
         States { may_begin_anew, ..States::default() }
     }
 
+    pub fn forget_meanings(&mut self) {
+        (self.revisions, self.written, self.previous) = Default::default();
+    }
+
     /// Records which write has this revision.
     pub fn name(&mut self, cluster: u64, revision: i64, key: Option<&Bytes>) -> Result<Revision, String> {
         let at = (if self.may_begin_anew && revision < RAISED { cluster } else { 0 }, revision);

@@ -22,8 +22,10 @@ pub enum Story {
     Healing,
     /// Random faults, and an operator whose restore races the recovery.
     Mixed,
-    /// A spare takes the place of a dead voter within 40 s, and the voter returns as a spare. This story alone runs with
-    /// the default of `replace-after`.
+    /// An operator returns one node, a majority or all nodes to old images of their disks.
+    Images,
+    /// A spare takes the place of a dead voter within 40 s, and the voter returns as a spare. This story alone runs
+    /// with the default of `replace-after`.
     VoterKilled,
     /// Each node in turn is down for longer than `replace-after`. No node gets its data anew.
     RollingReboot,
@@ -47,8 +49,8 @@ pub enum Story {
     OnlyArchive,
     /// The old majority runs on behind a partition, and the fence says so. No node retires.
     TwinsFenced,
-    /// The old majority runs on behind a partition, and the fence denies it. The old side is superseded, and the loss is
-    /// reported.
+    /// The old majority runs on behind a partition, and the fence denies it. The old side is superseded, and the loss
+    /// is reported.
     TwinsDenied,
     /// Two archivers recover, and are killed at random steps. An adapter starts in the middle.
     RecoverersKilled,
@@ -61,11 +63,11 @@ const EXPECTED: Wait = Wait { within: Duration::from_secs(60), every: Duration::
 
 impl Story {
     pub fn is_random(self) -> bool {
-        matches!(self, Story::Disasters | Story::Healing | Story::Mixed)
+        matches!(self, Story::Disasters | Story::Healing | Story::Mixed | Story::Images)
     }
 
     pub(super) fn has_operator(self) -> bool {
-        matches!(self, Story::Disasters | Story::Mixed)
+        matches!(self, Story::Disasters | Story::Mixed | Story::Images)
     }
 
     pub fn set(self, profile: &mut Profile, rng: &mut StdRng) {
@@ -73,7 +75,7 @@ impl Story {
             (profile.extra_nodes, profile.two_sites) = (profile.nodes, true);
             return;
         }
-        if self.is_random() && rng.random_bool(0.1) {
+        if self.is_random() && self.zones().is_none() && rng.random_bool(0.1) {
             profile.nodes = 5;
         }
         // Two machines for spares, and enough for the twins of a majority.
@@ -89,7 +91,7 @@ impl Story {
                 Some(vec![0, 1, 2, 3])
             }
             Story::ZoneFails => Some(vec![0, 1, 2, 1]),
-            Story::Disasters => Some(vec![0, 1, 2]),
+            Story::Disasters | Story::Images => Some(vec![0, 1, 2]),
             _ => None,
         }
     }
@@ -110,6 +112,10 @@ impl Recovery {
             Story::Mixed => {
                 self.races().await?;
                 &[]
+            }
+            Story::Images => {
+                self.images().await?;
+                &["lost-write"]
             }
             Story::Healing => {
                 self.random_faults().await;
