@@ -499,7 +499,7 @@ mod tests {
             let vote = peer::Vote { term, node_id: candidate, committed: false };
             let request =
                 peer::VoteRequest { group_id: 1, vote: Some(vote), last: None, transfer: false, histories: vec![] };
-            (replica.pre_vote(request).await.is_ok(), replica.vote(request).await.is_ok())
+            (replica.pre_vote(request.clone()).await.is_ok(), replica.vote(request).await.is_ok())
         };
         assert_eq!(ask(1, 2).await, (true, true));
         replica.acknowledged.matched(2, 1, LogId::new(1, 10));
