@@ -142,7 +142,7 @@ pub async fn run(Args { places, yes, gone, continues, flags, work, journal }: Ar
             }
         }
         Outcome::Planned => bail!(Planned),
-        Outcome::Members(_) => bail!("nothing was changed: on members, take these steps yourself (lost-majority.md)"),
+        Outcome::Members => bail!("nothing was changed: on members, take these steps yourself (lost-majority.md)"),
     }
     Ok(())
 }

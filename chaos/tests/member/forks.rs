@@ -46,6 +46,7 @@ async fn a_member_with_the_first_history_reports_the_fork_and_keeps_its_data() {
         put(2, "the majority works").await;
     }
 
+    let id = listed_id(&members[1]).await;
     let endpoints = members.endpoints().join(",");
     let args = ["recover", "--yes", "--continue", &holder.endpoint().to_string(), "--endpoints", &endpoints];
     // The command cannot end with success, because a member's node does not join anew by itself.
@@ -55,6 +56,7 @@ async fn a_member_with_the_first_history_reports_the_fork_and_keeps_its_data() {
         let has_late = async || member.client().get("late").await.is_ok_and(|value| value.is_some());
         member.wait_until("serving the first history", has_late).await.unwrap();
     }
+    assert_eq!(listed_id(&members[1]).await, id);
     let troubles = node_status(holder).await.unwrap().troubles.concat();
     assert!(troubles.contains("only then replace this member"), "{troubles}");
     assert!(!holder.log_text().contains("panicked"));

@@ -89,13 +89,13 @@ pub enum Event<'a> {
 
 #[derive(Debug)]
 pub enum Outcome {
-    Recovered(Report),
+    Recovered(Box<Report>),
     /// The cluster works. Another instance may have recovered it.
     Serving,
     /// [`Mode::Look`] has found a plan.
     Planned,
-    /// Members of the program `etcd` have no majority. Nothing was changed. The report names the furthest copy.
-    Members(Report),
+    /// Members of the program `etcd` have no majority. The plan names the steps, and nothing was changed.
+    Members,
 }
 
 pub struct Recoverer {

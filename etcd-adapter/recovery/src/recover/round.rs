@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::Context;
+use etcd_state::mvcc::Member;
 use humantime::format_duration;
 use journal_client::{FillingKind, JournalIdentity, NamedNode, ReadJournal, Superseded};
 use proto::Position;
@@ -53,7 +54,7 @@ pub(super) struct Outage {
     read: Option<Read>,
     failed_reads: BTreeMap<Place, u32>,
     skipped: BTreeMap<Place, String>,
-    published: Option<Report>,
+    published: Option<Box<Report>>,
     /// The text of the last event, which is not repeated.
     told: String,
 }
@@ -249,7 +250,7 @@ impl Recoverer {
         outage.has_shown = true;
         if let (Step::HandOver, Some(report)) = (&plan.step, &report) {
             self.site.on_event(Event::Plan(&members::steps(survey, report)));
-            return Ok(Some(Outcome::Members(report.clone())));
+            return Ok(Some(Outcome::Members));
         }
         let mut text = "Plan:".to_owned();
         if matches!(plan.step, Step::Close | Step::Fill { holder: Some(_), .. }) {
@@ -315,7 +316,7 @@ impl Recoverer {
                     Fenced::Node => format!("the fence does not hold for {name} ({address}): {why}"),
                     Fenced::Adapter => format!(
                         "the adapter {name} ({address}) is silent, and may hold the newest writes ({why}). Make it \
-                         answer, or give it up with `etcd-adapter recover --gone {all}`"
+                         answer, or give it up with `recover --gone {all}`"
                     ),
                 }));
             }
@@ -338,13 +339,12 @@ impl Recoverer {
             self.site.work().map_err(|error| Cause::Failed.because(format!("{error:#}")))?;
         let read = async {
             let (mut content, chosen) = self.read_source(old, source, (&survey, &outage.seen), (&env, file)).await?;
-            // Members of the program `etcd` keep their ids. A snapshot has no member list, and an offline adapter
-            // answers none. The members then get new ids.
-            content.members = match &place {
+            // Members of the program `etcd` keep their ids, unless neither an adapter nor the source lists them.
+            content.members = match self.present_members(&survey).await {
                 _ if !survey.has_members() => Vec::new(),
-                Place::Adapter { address, .. } => self.dialer.members(address).await.unwrap_or_default().1,
-                _ if !content.members.is_empty() => std::mem::take(&mut content.members),
-                _ => content.state().members().cloned().collect(),
+                Some(members) => members,
+                None if !content.members.is_empty() => std::mem::take(&mut content.members),
+                None => content.state().members().cloned().collect(),
             };
             anyhow::Ok((content, chosen))
         };
@@ -361,6 +361,15 @@ impl Recoverer {
         outage.seen.expect(&chosen.known);
         outage.read = Some(Read { old, survey, chosen, content, _guard: guard });
         Ok(())
+    }
+
+    /// The members of the program `etcd`, as the furthest adapter that is not forked lists them. The source may have no
+    /// list, because a snapshot has none, and a forked adapter is offline.
+    async fn present_members(&self, survey: &Survey) -> Option<Vec<Member>> {
+        let answers = survey.adapters.iter().filter_map(|(address, it)| Some((address, it.as_ref().ok()?)));
+        let listing = answers.filter(|(_, it)| it.fork.is_none() && survey.has_members());
+        let (address, _) = listing.max_by_key(|(_, it)| (it.has_leader, it.generation, it.applied))?;
+        Some(self.dialer.members(address).await.ok()?.1)
     }
 
     fn on_failed_read(
@@ -508,10 +517,10 @@ impl Recoverer {
         filling.publish_with(superseded).await.context("the new journal may not be published yet")?;
         self.tell(outage, &format!("the journal `{name}` is recovered"));
         if outage.mode != Mode::Act {
-            return Ok(Round::Done(Outcome::Recovered(report)));
+            return Ok(Round::Done(Outcome::Recovered(Box::new(report))));
         }
         outage.forget_reads();
-        outage.published = Some(report);
+        outage.published = Some(Box::new(report));
         Ok(Round::Acted)
     }
 
