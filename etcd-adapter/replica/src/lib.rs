@@ -58,7 +58,7 @@ use crate::process::liveness::Work;
 use crate::process::store_space::{Space, StoreSpace};
 use crate::summary::{Summary, known_adapters, reported_ms};
 use apply::{ApplyStatus, SharedApplyStatus};
-use env::Drive;
+use env::{DataDirectory, Drive};
 use etcd_state::command::{AlarmAction, AlarmKind, Command};
 use etcd_state::mvcc::Alarm;
 use lease_clock::LeaseClock;
@@ -114,6 +114,7 @@ pub struct Replica {
     /// The store was opened without a journal, only to be handed out. Its state never changes.
     pub is_offline: bool,
     record: Record,
+    data_directory: Arc<dyn DataDirectory>,
     /// The served position of earlier processes, where it may be beyond this store. `None` if it is unknown.
     served_before: Option<Position>,
 }
@@ -159,6 +160,7 @@ impl Replica {
             has_leader: self.has_leader(),
             disagrees: is_disputed || doubtful && disagrees.is_some(),
             fork: self.record.contradiction(),
+            mark: self.data_directory.mark(identity.key).map(Into::into),
             known,
             members: self.view.with_state(summary::member_names),
             time_ms,

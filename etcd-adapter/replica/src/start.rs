@@ -258,6 +258,7 @@ impl Replica {
             reports_ready,
             is_offline: false,
             record: Record::of(description),
+            data_directory: boot::data_directory(config, env),
             // The replay has passed everything that was committed before this start.
             served_before: Some(Position::NONE),
         };

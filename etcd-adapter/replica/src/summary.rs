@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use etcd_state::mvcc::State;
 use journal_client::JournalIdentity;
-use proto::Lineage;
+use proto::{Lineage, Mark, Position};
 use serde::{Deserialize, Serialize};
 
 /// With this metadata key, a call of Snapshot gets one message with a [`Summary`] as JSON, instead of the snapshot. So
@@ -31,12 +31,30 @@ pub struct Summary {
     pub disagrees: bool,
     /// How the journal's history contradicts this state, if it does.
     pub fork: Option<String>,
+    /// Identifies the history that the adapter has applied.
+    pub mark: Option<SummaryMark>,
     /// See [`known_adapters`].
     pub known: BTreeMap<String, String>,
     /// See [`member_names`].
     pub members: BTreeMap<String, String>,
     /// See [`reported_ms`].
     pub time_ms: u64,
+}
+
+/// A [`Mark`] as JSON: its position, the start of its term, and that term's nonce.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SummaryMark(pub u64, pub u64, pub u32);
+
+impl From<Mark> for SummaryMark {
+    fn from(mark: Mark) -> SummaryMark {
+        SummaryMark(mark.position.0, mark.since.0, mark.nonce)
+    }
+}
+
+impl From<SummaryMark> for Mark {
+    fn from(SummaryMark(position, since, nonce): SummaryMark) -> Mark {
+        Mark { position: Position(position), since: Position(since), nonce, checksum: 0 }
+    }
 }
 
 impl Summary {

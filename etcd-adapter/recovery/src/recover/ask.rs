@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::future::join_all;
 use journal_client::transport::check_address;
 use journal_client::{Description, Error, NodeStatus, ReadJournal, Reason, RemoteJournal, RetiredJournal};
+use proto::Lineage;
 use proto::journal::Fork;
-use proto::{Lineage, Mark};
 use tokio::time::{Instant, timeout};
 
 use super::given::Held;
@@ -91,8 +91,9 @@ impl Recoverer {
         let mut forked = Vec::new();
         if let Some((journal, description)) = &serving {
             forked.extend(differing(self.compare(journal, description, survey, seen).await).map(of_journal));
-            // A mark can be compared even if its entry is trimmed.
-            for (place, mark) in self.marks(survey, description).await {
+            // A mark can be compared even if its entry is trimmed. Running adapters compare their own.
+            let marks = survey.marks(description.identity()).into_iter();
+            for (place, mark) in marks.filter(|(place, _)| !matches!(place, Place::Adapter { .. })) {
                 let reader = journal.cluster().journal_with_id(description.id);
                 reader.remember(mark);
                 let checked = timeout(self.timeout, reader.check_tail()).await;
@@ -118,20 +119,6 @@ impl Recoverer {
             forked.extend(node.fork.as_ref().map(|fork| (Place::running(address, node), why(fork))));
         }
         seen.forked.extend(forked);
-    }
-
-    /// The marks of the archive and of the given stores, as far as they belong to this journal.
-    async fn marks(&self, survey: &Survey, journal: &Description) -> Vec<(Place, Mark)> {
-        let is_of_journal = |place: &Place| survey.witnesses(journal.identity()).any(|(other, _)| other == *place);
-        let given = self.given.iter().filter(|it| is_of_journal(&it.place));
-        let mut marks: Vec<_> = given.filter_map(|it| Some((it.place.clone(), it.mark?))).collect();
-        let part = survey.archive_of(journal.identity()).and_then(|it| it.last.as_ref());
-        if let Some((archive, part)) = self.archive.as_ref().zip(part)
-            && let Ok(Ok(runs)) = timeout(self.timeout, archive.read(part)).await
-        {
-            marks.extend(runs.last().and_then(|run| run.mark).map(|mark| (Place::Archive, mark)));
-        }
-        marks
     }
 
     /// Whether a majority of the journal's voters answers. The journal may then work even without the catalogue.
@@ -241,11 +228,15 @@ async fn list(archive: &Archive, name: &str) -> anyhow::Result<Option<Archived>>
     let record = archive.record(timeline).await?;
     let replaces = record.replaces.into_iter().map(Lineage).collect();
     let end = contents.end().unwrap_or_default();
+    let last = contents.timed_parts().next_back().cloned();
+    // A damaged part proves nothing.
+    let runs = if let Some(part) = &last { archive.read(part).await.unwrap_or_default() } else { Vec::new() };
     let archived = Archived {
         journal: Known { identity: timeline.identity(), cluster_id: record.cluster_id, replaces },
         end,
         is_restorable: contents.bases_before(end).next().is_some(),
-        last: contents.timed_parts().next_back().cloned(),
+        last,
+        mark: runs.last().and_then(|run| run.mark),
     };
     Ok((record.name == name).then_some(archived))
 }

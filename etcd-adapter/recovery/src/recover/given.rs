@@ -11,7 +11,7 @@ use etcd_replica::store::Store;
 use etcd_replica::summary::{Summary, known_adapters, member_names, reported_ms};
 use etcd_state::mvcc::State;
 use journal_client::{JournalIdentity, RetiredJournal};
-use proto::{Mark, Position};
+use proto::Position;
 
 use super::survey::Place;
 use crate::transfer::{Content, Source};
@@ -20,8 +20,6 @@ use crate::transfer::{Content, Source};
 pub struct Given {
     pub(super) place: Place,
     pub(super) held: Held,
-    /// Identifies the history of a store.
-    pub(super) mark: Option<Mark>,
 }
 
 pub(super) enum Held {
@@ -33,7 +31,7 @@ pub(super) enum Held {
 impl Given {
     /// The journal in the data directory of a stopped node.
     pub fn log(path: &str, log: RetiredJournal) -> Given {
-        Given { place: Place::Given(path.to_owned()), held: Held::Log(Box::new(log)), mark: None }
+        Given { place: Place::Given(path.to_owned()), held: Held::Log(Box::new(log)) }
     }
 
     /// The data directory of a stopped adapter, or a store that an adapter has set aside.
@@ -41,8 +39,11 @@ impl Given {
         let (journal, store, state) = read_stopped(dir)?;
         let record = Directory::below(dir).record()?.context("it has no record")?;
         let served = served::read(dir).filter(|(key, _)| *key == journal.key).map(|(_, position)| position);
-        let given = Given::store(&dir.display().to_string(), record, (store, state), served)?;
-        Ok(Given { mark: served::mark(dir, journal.key), ..given })
+        let mut given = Given::store(&dir.display().to_string(), record, (store, state), served)?;
+        if let Held::State(state) = &mut given.held {
+            state.0.mark = served::mark(dir, journal.key).map(Into::into);
+        }
+        Ok(given)
     }
 
     /// `served` is the served position in the store's data directory.
@@ -99,6 +100,6 @@ impl Given {
             time_ms: reported_ms(content.state()),
             ..summary
         };
-        Ok(Given { place: Place::Given(path.to_owned()), held: Held::State(Box::new((summary, content))), mark: None })
+        Ok(Given { place: Place::Given(path.to_owned()), held: Held::State(Box::new((summary, content))) })
     }
 }

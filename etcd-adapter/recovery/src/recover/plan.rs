@@ -202,7 +202,7 @@ fn fill(survey: &Survey, orders: &Orders<'_>, cluster_id: &str) -> Result<Step, 
     Ok(Step::Fill { cluster_id: cluster_id.to_owned(), holder })
 }
 
-/// Adds the forks that the ends and hashes of the copies show.
+/// Adds the forks that the ends, hashes and marks of the copies show.
 fn mark_forks(survey: &mut Survey) {
     let mut forked = BTreeMap::new();
     for (place, it) in survey.summaries() {
@@ -229,6 +229,15 @@ fn mark_forks(survey: &mut Survey) {
         forked.extend(ahead.map(|(place, _)| (place, format!("it has more than the journal, which ends at {limit}"))));
     }
     survey.forked.extend(forked);
+    // Without a working journal, no process has compared these copies with each other.
+    let journals = survey.summaries().map(|(_, it)| it.journal()).filter(|_| survey.serving.is_none());
+    for journal in Vec::from_iter(journals) {
+        let mut marks = survey.marks(journal);
+        marks.retain(|(place, _)| !survey.forked.contains_key(place));
+        let Some((furthest, own)) = marks.iter().max_by_key(|(_, mark)| mark.position) else { continue };
+        let others = marks.iter().filter(|(_, mark)| mark.contradicts(own));
+        survey.forked.extend(others.map(|(place, _)| (place.clone(), format!("it differs from {furthest}"))));
+    }
 }
 
 /// The journal that continues. Sets [`Survey::apart`] after a fork, and fails unless the operator has chosen.

@@ -6,7 +6,7 @@ use std::fmt;
 use etcd_replica::summary::Summary;
 use journal_client::{Description, JournalIdentity, NodeStatus};
 use proto::journal::{GroupStatus, Stage};
-use proto::{JournalId, Lineage, NodeId, Position};
+use proto::{JournalId, Lineage, Mark, NodeId, Position};
 
 use crate::archive::store::Part;
 use crate::transfer::remote::Unheard;
@@ -20,7 +20,7 @@ pub struct Survey {
     pub adapters: BTreeMap<String, Result<Summary, Unheard>>,
     /// The adapters that are members in some copy, by name, each with its address.
     pub expected: BTreeMap<String, String>,
-    /// The addresses of adapters that the operator has named.
+    /// The addresses of adapters that the operator has named. While no copy lists the adapters, the hints count too.
     pub named: Vec<String>,
     /// The stores and snapshots that the operator has named.
     pub stores: Vec<(Place, Summary)>,
@@ -67,6 +67,8 @@ pub struct Archived {
     pub is_restorable: bool,
     /// The last part that has entries.
     pub last: Option<Part>,
+    /// The mark at the end of that part.
+    pub mark: Option<Mark>,
 }
 
 /// A journal of the name, of which something has a copy.
@@ -192,6 +194,12 @@ impl Survey {
     pub fn witnesses(&self, journal: JournalIdentity) -> impl Iterator<Item = (Place, &Summary)> {
         self.summaries()
             .filter(move |(place, it)| it.journal() == journal && !it.disagrees && !self.apart.contains(place))
+    }
+
+    /// The marks of the states and of the archive, as far as they belong to this journal.
+    pub fn marks(&self, journal: JournalIdentity) -> Vec<(Place, Mark)> {
+        let states = self.witnesses(journal).filter_map(|(place, it)| Some((place, it.mark?.into())));
+        states.chain(self.archive_of(journal).and_then(|it| Some((Place::Archive, it.mark?)))).collect()
     }
 
     pub fn logs_of(&self, journal: JournalIdentity) -> impl Iterator<Item = &Log> {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use etcd_replica::summary::Summary;
+use etcd_replica::summary::{Summary, SummaryMark};
 use etcd_state::command::{Command, EntryBody, Hello, LEVEL, Put, encode};
 use journal_client::{
     Description, Entry, Error, Journal, MemoryJournal, NamedNode, NodeStatus, ReadJournal, RetiredDirectory,
@@ -95,7 +95,8 @@ impl Survey {
 
     fn with_archive(self, end: u64) -> Survey {
         let journal = Known { identity: old(), cluster_id: "old".into(), replaces: Vec::new() };
-        Survey { archive: Ok(Some(Archived { journal, end: Position(end), is_restorable: true, last: None })), ..self }
+        let archived = Archived { journal, end: Position(end), is_restorable: true, last: None, mark: None };
+        Survey { archive: Ok(Some(archived)), ..self }
     }
 
     /// The plan of the archiver.
@@ -201,6 +202,21 @@ fn a_fork_stops_the_plan_until_the_operator_names_a_history() {
         assert_eq!(forked.by_hand(Some("typo")), Err(Cause::Forked));
         assert_eq!(forked.by_hand(Some("b")), Ok(Some((replace.clone(), adapter("b")))), "{other:?}");
         assert_eq!(forked.by_hand(Some("n3")), Ok(Some((Step::Close, adapter("a")))), "{other:?}");
+    }
+}
+
+#[test]
+fn two_histories_that_never_met_stop_the_plan() {
+    let marked =
+        |name, end, since, nonce| Summary { mark: Some(SummaryMark(end - 1, since, nonce)), ..summary(name, end) };
+    let beside = |other| formed().with(marked("a", 400, 100, 7)).with(other);
+    let source = |survey: Survey, continues| survey.by_hand(continues).map(|plan| plan.unwrap().1);
+    for same_history in [marked("b", 200, 100, 7), marked("b", 90, 1, 5)] {
+        assert_eq!(source(beside(same_history), None), Ok(adapter("a")));
+    }
+    for other in [marked("b", 200, 100, 8), marked("b", 200, 1, 5)] {
+        assert_eq!(source(beside(other.clone()), None), Err(Cause::Forked));
+        assert_eq!(source(beside(other), Some("b")), Ok(adapter("b")));
     }
 }
 
