@@ -89,7 +89,8 @@ async fn have_majority(member: &Member, file: &NodeFile, others: Vec<String>) ->
     }
     let admin = cluster.admin();
     let answers = join_all(others.iter().map(|address| admin.status(address))).await;
-    let answering: Vec<u64> = answers.iter().flatten().filter(|it| !it.removed).map(|it| it.node_id).collect();
+    let may_vote = answers.iter().flatten().filter(|it| !it.removed && it.fork.is_none());
+    let answering: Vec<u64> = may_vote.map(|it| it.node_id).collect();
     let voters = || nodes_in(file).iter().filter(|node| node.voter);
     Ok(2 * voters().filter(|node| answering.contains(&node.node_id.0)).count() > voters().count())
 }

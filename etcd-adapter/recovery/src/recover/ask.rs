@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::join_all;
 use journal_client::transport::check_address;
-use journal_client::{Description, Error, NodeStatus, ReadJournal, Reason, RemoteJournal, RetiredJournal};
+use journal_client::{
+    Description, Error, JournalIdentity, NodeStatus, ReadJournal, Reason, RemoteJournal, RetiredJournal,
+};
 use proto::Lineage;
 use proto::journal::Fork;
 use tokio::time::{Instant, timeout};
@@ -32,6 +34,8 @@ pub struct Seen {
     pub logs: BTreeMap<Place, RetiredJournal>,
     /// See [`Survey::forked`].
     pub forked: BTreeMap<Place, String>,
+    /// The last journal that was seen to work.
+    serving: Option<JournalIdentity>,
     /// The last listing of the archive, and until when it may be used.
     archive: Option<(Instant, Result<Option<Archived>, String>)>,
 }
@@ -74,6 +78,12 @@ impl Recoverer {
         survey.nodes = journal_client::Survey { gone: self.gone.clone(), ..self.cluster.admin().survey().await };
         let serving = self.serving(|cluster| works(&survey, cluster) || self.has_voters(&survey, cluster)).await;
         survey.serving = serving.as_ref().map(|(_, description)| description.clone());
+        // The forks of one journal say nothing about its replacement, which another instance may have published.
+        if let Some(journal) = survey.serving.as_ref().map(Description::identity)
+            && seen.serving.replace(journal) != Some(journal)
+        {
+            seen.forked.clear();
+        }
         self.open_logs(&mut survey, seen).await?;
         self.find_forks(serving, &survey, seen).await;
         survey.forked.clone_from(&seen.forked);
@@ -143,6 +153,11 @@ impl Recoverer {
             survey.adapters.extend(unasked.into_iter().zip(answers));
         }
         survey.expected.clone_from(&seen.expected);
+        // A snapshot lists no adapters. Those that this machine's settings name may hold more, and must not be passed
+        // over because they are silent, or refuse the caller's certificate.
+        if survey.expected.is_empty() {
+            survey.named.extend_from_slice(&self.hints);
+        }
     }
 
     async fn open_logs(&self, survey: &mut Survey, seen: &mut Seen) -> Result<(), Blocked> {

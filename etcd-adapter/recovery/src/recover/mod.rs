@@ -103,7 +103,7 @@ pub struct Recoverer {
     pub name: JournalName,
     /// The client addresses of adapters. Others are learned from the member lists in the copies.
     pub adapters: Vec<String>,
-    /// Addresses at which an adapter may listen. Their silence means nothing.
+    /// Addresses at which an adapter may listen. Their silence means nothing once a copy lists the adapters.
     pub hints: Vec<String>,
     pub dialer: Dialer,
     pub archive: Option<Archive>,

@@ -224,6 +224,9 @@ impl Recoverer {
                      loading: see its /readyz. If the nodes have new addresses, put them into its JOURNAL_ENDPOINTS"
                 )));
             }
+            if running.is_empty() {
+                self.tell(outage, "no adapter runs on the journal yet, so clients are not served: start the adapters");
+            }
         }
         Ok(Round::Done(outage.published.take().map_or(Outcome::Serving, Outcome::Recovered)))
     }
