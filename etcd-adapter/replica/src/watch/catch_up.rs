@@ -342,6 +342,10 @@ impl HubState {
             if from < complete || !is_same {
                 continue;
             }
+            // The tenant may have reached its limit in this round, through another watcher. This one keeps its place.
+            if !events.is_empty() && self.sessions[&key.session].bytes_max() == 0 {
+                continue;
+            }
             let mut reached = from.max(next);
             // If `next` lies in the middle of a revision, only some of that revision's events were found. Split them
             // off as a part.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use etcd_http2::memory::{Charge, Hold};
 use etcd_replica::auth::Credentials;
 use etcd_replica::view::key_value;
-use etcd_replica::watch::{Item, Keys, Session, WatchOptions};
+use etcd_replica::watch::{Item, Keys, WatchOptions};
 use proto::etcd::request_op::Request as Op;
 use proto::etcd::*;
 use proto::mvccpb::KeyValue;
@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status};
 
 use super::leadership::require_leader;
 use super::lock::Contender;
-use super::session::{contend, end_of, first_created, key_of, lease_or_own, prefix_of, wait_for_earlier};
+use super::session::{contend, end_of, first_created, key_of, lease_or_own, prefix_of, wait_for_earlier, watch_for};
 use super::{BuiltResponse, Shared, drain_of, status};
 
 /// An observer is charged this many times the size of its largest response, until its stream ends. One response may be
@@ -77,8 +77,11 @@ impl ElectionService {
         drop(name);
         let mut charge = |kv: &KeyValue| hold.set(hold.bytes().max(OBSERVED_COPIES * (kv.key.len() + kv.value.len())));
         let end = end_of(&prefix);
-        self.0.permitted_after_catch_up(client, |state, caller| state.auth().check_read(caller, &prefix, &end)).await?;
-        let mut session = Session::open(&self.0.replica.hub);
+        let caller = self
+            .0
+            .permitted_after_catch_up(client, |state, caller| state.auth().check_read(caller, &prefix, &end))
+            .await?;
+        let (mut session, _tenant) = watch_for(&self.0, &caller);
         let keys = Keys::of_request(prefix.clone().into(), end).expect("a prefix is a valid key range");
         session.create(0, WatchOptions { newest_only: true, ..WatchOptions::plain(keys) });
         // The key of the leader.

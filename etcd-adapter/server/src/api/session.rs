@@ -7,10 +7,11 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use etcd_http2::memory::Charge;
+use etcd_http2::memory::{Charge, Tenant};
 use etcd_replica::auth::Credentials;
 use etcd_replica::process::drain::Drain;
 use etcd_replica::watch::{Keys, Session, WatchOptions};
+use etcd_state::command::Caller;
 use proto::etcd::range_request::{SortOrder, SortTarget};
 use proto::etcd::request_op::Request;
 use proto::etcd::*;
@@ -146,9 +147,17 @@ async fn wait_for_each_earlier(
     }
 }
 
+/// Opens a watch session whose events count in the limit of the caller's tenant. Keep that as long as the session.
+pub fn watch_for(shared: &Shared, caller: &Caller) -> (Session, Option<Arc<Tenant>>) {
+    let session = Session::open(&shared.replica.hub);
+    let tenant = shared.is_tenant(caller).then(|| shared.memory.tenants.of(&caller.user));
+    tenant.iter().for_each(|tenant| session.set_tenant(tenant.events.clone()));
+    (session, tenant)
+}
+
 /// Waits until the key that was created at this revision is deleted.
 async fn wait_for_end(shared: &Arc<Shared>, client: &Credentials, key: Bytes, created: i64) -> Result<(), Status> {
-    let mut session = Session::open(&shared.replica.hub);
+    let (mut session, _tenant) = watch_for(shared, &shared.caller(client).await?);
     let keys = Keys::of_request(key.clone(), Bytes::new()).expect("a single key is a valid key range");
     session.create(0, WatchOptions { newest_only: true, ..WatchOptions::plain(keys) });
     loop {

@@ -94,3 +94,23 @@ fn a_tenants_streams_share_one_limit_for_events() {
     drop(sessions);
     assert_eq!((tenant.held(), memory.held()), (0, 0));
 }
+
+#[test]
+fn a_tenants_limit_holds_within_one_round_of_the_catch_up_reader() {
+    const BYTES: usize = 100 << 10;
+    let (mut world, tenant) = (World::new(Pool::new(64 << 20)), Pool::new(5 * BYTES));
+    world.put("a", vec![0; BYTES].into());
+    let from = world.view.revision();
+    let mut sessions = [(); 30].map(|()| Session::open(&world.hub));
+    for session in &mut sessions {
+        session.set_tenant(tenant.clone());
+        session.create(0, WatchOptions { from, ..WatchOptions::plain(keys("a", "")) });
+    }
+    let mut received = 0;
+    while received < sessions.len() {
+        while world.reader.turn().unwrap() != ReadRound::Idle {}
+        assert!((BYTES..7 * BYTES).contains(&tenant.held()), "{}", tenant.held());
+        received += sessions.iter_mut().map(|session| events_of(&session.take()).count()).sum::<usize>();
+    }
+    assert_eq!(received, sessions.len());
+}
