@@ -4,7 +4,8 @@
 //! |---|---|
 //! | from 100 % of its quota | puts of keys that do not exist |
 //! | beyond 125 % | all puts, except the steps of a deletion (`deletion.rs`) |
-//! | from 150 % | all puts |
+//! | from 150 % | all puts, except those that shorten a value |
+//! | from 175 % | all puts |
 //!
 //! Reads, deletes and compactions are never refused. Sizes depend on how much an adapter has forgotten, so apply must
 //! not check them.
@@ -141,8 +142,10 @@ impl Quotas {
         // A small partition still needs some space for updates, so the other adapters get at most half of it.
         let of_others = ((others * PARTITION_BYTES_MAX) as u64).min(quota / 8);
         let excess = bytes - quota;
+        // Steps that grow can fill their part with live data, which no compaction frees. A finalizer can still go then.
+        let for_steps = if (put.value.len() as u64) < old_bytes { quota / 2 + quota / 4 } else { quota / 2 };
         excess + sent + of_others <= quota / 4
-            || (excess < quota / 2 && !put.ignore_value && deletion::is_step(old_bytes as usize, &put.value))
+            || (excess < for_steps && !put.ignore_value && deletion::is_step(old_bytes as usize, &put.value))
     }
 
     /// The partition's size with this adapter's puts in flight. The result is exact unless it is below `room`. So a

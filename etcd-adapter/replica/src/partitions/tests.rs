@@ -154,7 +154,7 @@ fn a_full_partition_refuses_creations_first_and_deletions_last() {
     let marked = r#"{"metadata":{"deletionTimestamp":"2026-01-01T00:00:00Z"}}"#;
     // The second put adds 100 bytes.
     let puts = [put_of("/a/new", ""), put_of("/a/old", vec![0; 30]), put_of("/a/old", marked), put_of("/a/old", "")];
-    for (bytes, refused) in [(999, 0), (1000, 1), (1150, 1), (1151, 2), (1499, 2), (1500, 4)] {
+    for (bytes, refused) in [(999, 0), (1000, 1), (1150, 1), (1151, 2), (1499, 2), (1500, 3), (1749, 3), (1750, 4)] {
         fill(in_force.of_key(b"/a/"), bytes);
         let are_admitted = puts.clone().map(|put| world.may_queue(&in_force, put));
         assert_eq!(are_admitted, [0, 1, 2, 3].map(|number| number >= refused), "{bytes}");
