@@ -86,10 +86,12 @@ impl Shape {
     /// Enables users, with a tenant whose certificate is like Kamaji's. `roots` are the names that get the role `root`.
     pub async fn enable_users(&mut self, roots: &str) {
         let (authority, all) = (self.authorities[0], self.authorities.join(".crt "));
+        // Where there are roles, even a tenant that names the server's host cannot answer in its place.
+        let host = if self.name == "separate" { format!("-addext subjectAltName=IP:{FIRST}") } else { String::new() };
         let script = format!(
             "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=tenant -out tenant.crt \
                -keyout tenant.key -CA {authority}.crt -CAkey {authority}.key -addext basicConstraints=CA:FALSE \
-               -addext extendedKeyUsage=clientAuth,serverAuth
+               -addext extendedKeyUsage=clientAuth,serverAuth {host}
             cat {all}.crt >authorities.crt
             etcdctl put /hidden/secret value; etcdctl user add root:PASSWORD; etcdctl user grant-role root root
             for name in {roots}; do etcdctl user add $name --no-password; etcdctl user grant-role $name root; done

@@ -10,7 +10,7 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 const NODES: &[&str] = &["journal:node:*"];
 const ADAPTERS: &[&str] = &["journal:adapter:*", "etcd:adapter:*"];
-const OTHERS: &[&str] = &["journal:archiver", "journal:admin"];
+const OTHERS: &[&str] = &["journal:archiver", "journal:admin", "etcd:archiver", "etcd:admin"];
 
 /// What the other end of a connection must be.
 ///
@@ -97,7 +97,7 @@ mod tests {
     #[test]
     fn a_role_is_demanded_if_either_certificate_has_one() {
         let accepts = |role: &Role, own: &str, other: &str| role.check(&[own.into()], &[other.into()]).is_ok();
-        for own in ["journal:adapter:a", "journal:archiver", "journal:admin", "audit-writer"] {
+        for own in ["journal:adapter:a", "journal:archiver", "journal:admin", "etcd:admin", "audit-writer"] {
             assert!(accepts(&Role::Node, own, "journal:node:a") && !accepts(&Role::Node, own, "journal:adapter:a"));
             assert!(accepts(&Role::Adapter, own, "etcd:adapter:a") && !accepts(&Role::Adapter, own, "journal:node:a"));
             assert_eq!(accepts(&Role::Node, own, "host.example"), own == "audit-writer");

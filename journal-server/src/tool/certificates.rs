@@ -22,7 +22,7 @@ use anyhow::{Context, bail, ensure};
 use journal_service::values::duration;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
-    SerialNumber,
+    SanType, SerialNumber,
 };
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, ServerName};
@@ -266,6 +266,10 @@ impl Authority {
 
     fn sign(&self, holder: &Holder, key: &KeyPair, now: Duration, end: Duration) -> anyhow::Result<String> {
         let mut params = named(CertificateParams::new(holder.hosts.clone())?, &holder.name, now, end);
+        // The common name is a user's, which cannot have a colon. With a role, these callers demand one of the server.
+        if let (Kind::Etcd, Some(holder)) = (self.kind, holder.name.strip_prefix("etcd-")) {
+            params.subject_alt_names.push(SanType::URI(format!("etcd:{holder}").try_into()?));
+        }
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         if holder.hosts.is_empty() || self.kind == Kind::Journal {
