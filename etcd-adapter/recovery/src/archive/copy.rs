@@ -537,7 +537,7 @@ mod tests {
             assert_eq!(Timeline::of(&reset.describe().await.unwrap()), timeline);
             let copier = Copier { open: Arc::new(move |_| Found::of(reset.clone()).boxed()), ..copier };
             copier.run(sleep(Duration::from_secs(1))).await.unwrap();
-            assert_eq!(copier.metrics.refuses.load(Ordering::Relaxed), 1, "{other:?}");
+            assert_eq!(copier.metrics.forked.load(Ordering::Relaxed), 1, "{other:?}");
             assert_eq!(copier.archive.contents(timeline).await.unwrap().end(), Some(Position(3)));
         }
     }
