@@ -46,8 +46,7 @@ nodes in the place of lost ones, and leave all else running. On a machine with t
 On members of the program `etcd` without a majority, it changes nothing, and prints the steps. It finds the members in \
 the data directory ETCD_DATA_DIR, or else /var/lib/etcd.
 
-Exit codes: 0, the journal works, and adapters that are not --gone run on it; \
-3, the plan needs --yes; 1, the plan is blocked or has failed; 2, wrong usage.
+Exit codes: 0, the cluster works; 3, the plan needs --yes; 1, the plan is blocked or has failed; 2, wrong usage.
 
 Examples:
   etcd-adapter recover
@@ -135,13 +134,14 @@ pub async fn run(Args { places, yes, gone, continues, flags, work, journal }: Ar
     }
     let outcome = until_stopped(recoverer.run(if yes { Mode::Act } else { Mode::Look })).await?;
     match outcome.context("interrupted: run this command again")?? {
-        Outcome::Recovered(_) => println!("The journal works again. Clients list everything anew."),
+        Outcome::Recovered(_) => println!("The cluster works again. Its clients list everything anew."),
         Outcome::Serving => {
             println!("The journal `{}` works: there is nothing to recover.", recoverer.name);
             if let Some(report) = recoverer.last_report().await {
                 print!("{report}");
             }
         }
+        Outcome::Unserved => bail!("the journal works, but no adapter runs on it yet: start the adapters"),
         Outcome::Planned => bail!(Planned),
         Outcome::Members => bail!("nothing was changed: on members, take these steps yourself (lost-majority.md)"),
     }

@@ -131,8 +131,8 @@ async fn a_deposed_leaders_write_gets_a_revision_that_no_client_knows() {
 
     let refused = run(&mut deployment.tool("journal", &["salvage", &disk])).unwrap_err();
     assert!(refused.contains("run `etcd-adapter recover"), "{refused}");
-    let printed = run(&mut tool(&deployment, &["recover", &disk, "--gone=a1", "--yes", SHORT_WAIT])).unwrap();
-    assert!(printed.contains("writes through a1 from"), "{printed}");
+    let printed = run(&mut tool(&deployment, &["recover", &disk, "--gone=a1", "--yes", SHORT_WAIT])).unwrap_err();
+    assert!(printed.contains("writes through a1 from") && printed.contains("start the adapters"), "{printed}");
     adapter.restart().await.unwrap();
     let lock = adapter.client().get("lock").await.unwrap();
     assert!(lock.as_ref().is_none_or(|(_, revision)| *revision > RAISED), "{lock:?}, acknowledged: {acknowledged}");

@@ -53,7 +53,8 @@ async fn a_recovered_journal_keeps_all_revisions() {
     let refused = run(new.tool("journal", &["salvage"]).arg(cluster.node(2).dir())).unwrap_err();
     assert!(refused.contains("run `etcd-adapter recover"), "{refused}");
     let flags = ["recover", "--yes", "--gone=a1", "--wait=0s", "--work-dir", &new.path("")];
-    run(new.tool("etcd-adapter", &flags).arg(cluster.node(2).dir())).unwrap();
+    let printed = run(new.tool("etcd-adapter", &flags).arg(cluster.node(2).dir())).unwrap_err();
+    assert!(printed.contains("the journal works, but no adapter runs on it yet"), "{printed}");
     let journal = new.cluster().journal("kubernetes").await.unwrap();
     assert!(journal.describe().await.unwrap().start > Position(1));
 

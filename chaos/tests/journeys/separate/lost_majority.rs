@@ -92,7 +92,8 @@ impl Journey {
         self.on_all("systemctl stop etcd-adapter").await;
         self.start_new_nodes().await;
         let recover = self.lost_majority.block("If a machine is silent", "--gone").replace("--yes", "--yes --wait 0s");
-        let printed = self.operator_on(2).run(&recover).await.unwrap();
+        let printed = self.operator_on(2).run(&recover).await.unwrap_err().to_string();
+        assert_has(&printed, "start the adapters");
         ["- /var/lib/journal.old ends", "- /run/etcd-adapter ends"].iter().for_each(|copy| assert_has(&printed, copy));
         self.on_all("systemctl start etcd-adapter").await;
         self.nothing_is_lost("abde").await;

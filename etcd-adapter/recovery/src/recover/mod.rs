@@ -92,6 +92,8 @@ pub enum Outcome {
     Recovered(Box<Report>),
     /// The cluster works. Another instance may have recovered it.
     Serving,
+    /// The journal works, but all adapters are given up, so no client is served.
+    Unserved,
     /// [`Mode::Look`] has found a plan.
     Planned,
     /// Members of the program `etcd` have no majority. The plan names the steps, and nothing was changed.

@@ -225,7 +225,7 @@ impl Recoverer {
                 )));
             }
             if running.is_empty() {
-                self.tell(outage, "no adapter runs on the journal yet, so clients are not served: start the adapters");
+                return Ok(Round::Done(Outcome::Unserved));
             }
         }
         Ok(Round::Done(outage.published.take().map_or(Outcome::Serving, Outcome::Recovered)))
