@@ -161,7 +161,8 @@ async fn open(place: &str, recoverer: &mut Recoverer, work: &Work) -> anyhow::Re
         recoverer.given.push(Given::stopped_adapter(path)?);
     } else if path.join("node").is_file() {
         let log = stopped_journal(Arc::new(RealFs), path, &recoverer.name, true);
-        let advice = "its node must be stopped; the data of a node that has retired is in a directory below `retired`";
+        let advice =
+            "it must be writable, and its node stopped; the data of a retired node is in a directory below `retired`";
         recoverer.given.push(Given::log(place, log.context(advice)?));
     } else {
         ensure!(place.contains("://") || path.try_exists()?, "it does not exist");

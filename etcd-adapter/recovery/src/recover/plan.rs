@@ -24,6 +24,10 @@ use crate::transfer::remote::Unheard;
 /// A cluster counts as working if a node has seen a leader within this time. A working one stays below a second.
 const LEADER_GONE: Duration = Duration::from_secs(2);
 
+/// The way out if too few nodes can vote, although most have their data.
+const SET_ASIDE: &str = "If a node reports `node-quarantined` or `forked`, and no majority works without it: stop it, move \
+                         its data directory aside, start it empty, and name the old directory as a PLACE";
+
 /// Who runs a recovery.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Mode {
@@ -145,7 +149,7 @@ fn give_up(
     }
     let advice = "Bring the nodes back, or start empty ones in their place, or give them up with --gone";
     let lost = lost_voters(survey, &old.cluster_id);
-    let mut lost = lost.map_err(|why| may_return(survey, &format!("{why}. {advice}")))?;
+    let mut lost = lost.map_err(|why| may_return(survey, &format!("{why}. {advice}. {SET_ASIDE}")))?;
     let initial = nodes.initial_cluster().map_err(|why| {
         may_return(survey, &format!("no new cluster can form: {why}. Start every node of one initial-cluster"))
     })?;
@@ -195,7 +199,7 @@ fn fill(survey: &Survey, orders: &Orders<'_>, cluster_id: &str) -> Result<Step, 
     if holder.is_some() && (orders.mode == Mode::Watch || !is_given_up) {
         let cause = if orders.mode == Mode::Watch { Cause::OtherJournal } else { Cause::HasLeader };
         return Err(cause.because(format!(
-            "the catalogue works, but its journal `{}` does not, or is an older one: see `journal status`",
+            "the catalogue works, but its journal `{}` does not, or is an older one: see `journal status`. {SET_ASIDE}",
             orders.name
         )));
     }

@@ -95,6 +95,14 @@ impl Report {
             _ => Verdict::MayBeLost,
         };
         let mut notes = listing(now, Some(old), skipped);
+        if now.forked.contains_key(&place) {
+            let states = now.summaries().map(|(other, it)| (other, Position(it.applied)));
+            let later = states.chain(now.archived().map(|it| (Place::Archive, it.end)));
+            let later = later.filter(|(other, to)| *to > end && now.forked.contains_key(other));
+            notes.extend(later.map(|(other, _)| {
+                format!("{other} is forked too, and ends later: if it has the same history, --continue that copy")
+            }));
+        }
         let others: BTreeSet<&str> = now.logs_of(old).flat_map(|log| &log.others).map(String::as_str).collect();
         let stays = |name: &&str| format!("the journal `{name}` is not part of this recovery");
         notes.extend(others.iter().map(stays));

@@ -126,7 +126,14 @@ impl Recoverer {
         journals.sort_by_key(|it| it.generation);
         let furthest = |old: JournalIdentity| Some((old, plan::furthest(&survey, old, &outage.skipped)?));
         if let Some((old, source)) = journals.into_iter().rev().find_map(furthest) {
-            let _ = self.read(outage, survey, old, source).await;
+            let _ = self.read(outage, survey.clone(), old, source.clone()).await;
+            // After a fork, the copy fails its comparison with the others. Its member list is still good.
+            if outage.read.is_none() {
+                let places = survey.copies(self.name.as_str()).into_iter().map(|(place, _)| place);
+                let apart = places.filter(|place| *place != source.place).collect();
+                let _ = self.read(outage, Survey { apart, ..survey }, old, source).await;
+                outage.read = None;
+            }
         }
     }
 
