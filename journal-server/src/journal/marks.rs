@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use proto::Mark;
+use tokio::time::Instant;
 
 use super::Group;
 use crate::raft::{ConfirmedTail, Role, terms};
@@ -14,12 +15,14 @@ use crate::refusal::{self, Reason, Refusal};
 
 /// Longest pause before a node that is behind a reader checks again whether it has become the leader.
 const RECHECK: Duration = Duration::from_millis(200);
+/// Longest wait of such a node. After a fork it may never catch up, and only the leader can tell the reader so.
+const WAIT_MAX: Duration = Duration::from_secs(2);
 
 impl Group {
     /// Returns once the committed entries of this node are known to include the history of `mark`. A node that is
-    /// behind the mark and does not lead waits until it has caught up, or refuses unless `may_wait` is set.
+    /// behind the mark and does not lead refuses. With `may_wait`, it first waits a moment to catch up.
     pub async fn find_mark(&self, mark: Mark, may_wait: bool) -> Result<(), Refusal> {
-        let mut changes = self.progress.watch();
+        let (mut changes, began) = (self.progress.watch(), Instant::now());
         loop {
             let progress = *changes.borrow_and_update();
             let mut differs = None;
@@ -37,7 +40,7 @@ impl Group {
                 (Ok(_), Some(position)) => return Err(forked(position)),
                 (Ok(confirmed), None) => self.check_mark(mark, confirmed)?,
                 (Err(refusal), _) if refusal.reason == Reason::Closed => {}
-                (Err(_), None) if may_wait && !self.stop.is_cancelled() => {
+                (Err(_), None) if may_wait && began.elapsed() < WAIT_MAX && !self.stop.is_cancelled() => {
                     drop(tokio::time::timeout(RECHECK, changes.changed()).await)
                 }
                 (Err(refusal), _) => return Err(refusal),
