@@ -145,8 +145,8 @@ mod tests {
     #[tokio::test]
     async fn a_crash_at_any_step_leaves_the_old_node_or_a_new_one() {
         let (mut kept, mut retired) = (0, 0);
-        for case in 0..8 * 12 * 16 {
-            let (first, second, ends) = (case % 8, case / 8 % 12, case / (8 * 12));
+        for case in 0..8 * 13 * 16 {
+            let (first, second, ends) = (case % 8, case / 8 % 13, case / (8 * 13));
             let (disk, mut rng) = (FaultDisk::new(case), StdRng::seed_from_u64(case));
             let mut end = |is_power_cut: bool| if is_power_cut { disk.crash(&mut rng) } else { disk.kill() };
             let identity = join(&disk).await;
@@ -158,7 +158,7 @@ mod tests {
             end(ends % 2 == 0);
             disk.stop_after(second);
             let started = start(&disk).map(|identity| identity.file());
-            assert!(started.is_ok() || second < 11, "the cases must cover all of step 2");
+            assert!(started.is_ok() || second < 12, "the cases must cover all of step 2");
             end(ends % 4 < 2);
 
             let (new, fs) = (start(&disk).unwrap().file(), disk.mount());
