@@ -222,7 +222,8 @@ fn only_outages_and_data_at_risk_page() {
     let outages = ["EtcdRequestsFailing", "EtcdNoAdapter", "EtcdAllAdaptersStale"];
     let data_at_risk = ["EtcdAdapterCannotContinue", "EtcdAdapterDisagrees", "JournalDamaged"];
     let recoveries = ["ArchiverRecoveryBlocked", "ArchiverRecoveryLostWrites"];
-    assert_eq!(paging, outages.into_iter().chain(data_at_risk).chain(recoveries).collect::<BTreeSet<_>>());
+    let forks = ["JournalForked", "EtcdAdapterForked", "ArchiveForked"];
+    assert_eq!(paging, BTreeSet::from_iter([&outages[..], &data_at_risk, &recoveries, &forks].concat()));
 }
 
 /// The directory of prometheus and promtool.
