@@ -97,14 +97,11 @@ fn planted_bugs_are_found() {
         ("nothing-synced", 24, &["no append succeeds", "an append gets no answer", "BROKEN"][..]),
         ("segments-not-synced", 24, &["was durable there", "was committed"]),
         ("names-not-synced", 24, &["no append succeeds", "an append gets no answer"]),
-        (
-            "failures-hidden",
-            100,
-            &["damaged", "does not reach the tail", "no append succeeds", "an append gets no answer", "BROKEN"],
-        ),
     ] {
         assert_found(bug, &[], worlds, expected_texts);
     }
+    // Random worlds hardly ever show this bug, because the peers repair the damage, or the node joins anew.
+    assert_found("failures-hidden", &["--scenario", "leader-sync-fails"], 4, &["the leader exits because its disk"]);
 }
 
 /// At startup, a node must sync the files that it finds, because their data may be only in the page cache. The planted

@@ -61,7 +61,8 @@ fn bugs_in_early_delivery_are_found() {
         ("announced-ignored", "late-reply", "is stale"),
         ("unsynced-announced", "unsynced", "was committed there"),
         ("quorum-read", "lost-batch", "is stale"),
-        ("earlier-term", "earlier-term", "an earlier read returned"),
+        // The node that has delivered the entries takes their replacement for a fork.
+        ("earlier-term", "earlier-term", "a fork was reported"),
         ("announced-answered", "only-announced", "is not committed"),
     ] {
         assert_found(bug, &["--scenario", scenario], 4, &[expected]);
