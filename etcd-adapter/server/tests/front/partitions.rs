@@ -210,7 +210,7 @@ async fn a_total_above_the_flag_raises_no_alarm_and_keeps_none() {
     for key in [LEASE, POD, "/registry/secrets/s"] {
         one.put(key, &"v".repeat(7000)).await.unwrap();
     }
-    one.put("/registry/events/e", &"v".repeat(16_000)).await.unwrap();
+    one.put("/registry/events/e", &"v".repeat(18_000)).await.unwrap();
 
     // The first requests after the start already meet the table and its sizes.
     let one = one.restart(&journal).await;
