@@ -7,7 +7,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use etcd_state::mvcc::Revision;
+use etcd_state::mvcc::{Revision, Row};
 use futures::future::BoxFuture;
 use journal_client::{Connector, Journal};
 pub use journal_service::env::{Drive, WallClock};
@@ -44,6 +44,7 @@ pub struct Env {
     pub drive: Drive,
     pub replays: Replays,
     pub hashes: Hashes,
+    pub observer: Option<Arc<dyn Observer>>,
     /// Reports to the supervisor that this process makes progress.
     pub liveness: Liveness,
 }
@@ -310,6 +311,24 @@ impl Hashes {
             noted.revision.get_or_insert(revision);
         }
     }
+}
+
+/// Receives the changes of a one-time replay in their order, on apply's thread.
+pub trait Observer: Send + Sync {
+    fn wants(&self, key: &[u8]) -> bool;
+    fn on_change(&self, change: Change<'_>);
+}
+
+/// One change of a key.
+pub struct Change<'a> {
+    pub position: Position,
+    /// When the journal's leader admitted the entry, in milliseconds since 1970.
+    pub time_ms: u64,
+    /// The etcd user that sent the command, or an empty text.
+    pub user: &'a str,
+    pub row: &'a Row,
+    /// The version that this change replaces. `None` if the key did not exist.
+    pub previous: Option<Row>,
 }
 
 /// A thread with a runtime of its own, for tasks that may keep it busy for long. In simulation there is no such thread,

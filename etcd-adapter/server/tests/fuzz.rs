@@ -1,6 +1,6 @@
-//! Fuzz tests with three targets: whole conversations over HTTP/2, requests to the JSON gateway, and the readers of
-//! etcd's files. Each target runs on random (but seeded) mutations of sample inputs, and on every input that was ever
-//! found to break it. `chaos/fuzz/` has the same targets for libFuzzer.
+//! Fuzz tests with four targets: whole conversations over HTTP/2, requests to the JSON gateway, the readers of etcd's
+//! files, and the reader of Kubernetes' objects. Each target runs on random (but seeded) mutations of sample inputs,
+//! and on every input that was ever found to break it. `chaos/fuzz/` has the same targets for libFuzzer.
 
 // `unwrap` is the clearest way for a test to fail.
 #![allow(clippy::unwrap_used)]
@@ -47,6 +47,11 @@ fn no_bytes_bring_a_reader_of_etcds_files_down() {
         1,
         read,
     );
+}
+
+#[test]
+fn no_value_brings_the_reader_of_objects_down() {
+    run("object", etcd_state::object::fuzz::corpus(), 10, etcd_state::object::fuzz::read);
 }
 
 /// Runs a target on the corpus, on the inputs that broke it in the past, and on `times * FUZZ_CASES` mutations.

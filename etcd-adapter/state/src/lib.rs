@@ -1,7 +1,7 @@
 //! etcd's semantics as a pure function of the journal (a replicated state machine): the format of entries
 //! ([`command`]), their effect ([`mvcc`]), and the format in which a state is stored and transferred ([`checkpoint`]).
 //! This crate owns these formats and effects. It may not know how entries arrive, which database holds the rows, or any
-//! setting of an adapter.
+//! setting of an adapter. For the tools of operators, [`object`] reads a few fields of Kubernetes' values.
 //!
 //! Nothing here is async, reads a clock, draws randomness, or does input or output, so every adapter that applies
 //! the same entries computes the same state.
@@ -17,3 +17,4 @@
 pub mod checkpoint;
 pub mod command;
 pub mod mvcc;
+pub mod object;

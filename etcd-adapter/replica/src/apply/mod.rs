@@ -9,6 +9,7 @@ mod alarms;
 mod comparison;
 mod maintenance;
 mod markers;
+mod observer;
 mod source;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -28,7 +29,7 @@ use crate::checkpoint::votes::Votes;
 use crate::config::FORGET_AFTER;
 use crate::divergence::agreement::Agreement;
 use crate::divergence::history::{Dispute, History};
-use crate::env::{DataDirectory, Drive, Hashes, Replays};
+use crate::env::{DataDirectory, Drive, Hashes, Observer, Replays};
 use crate::failover::served::ServedPosition;
 use crate::lease_clock::LeaseClock;
 use crate::linearizable::ReadConfirmation;
@@ -170,6 +171,7 @@ pub struct Applier {
     history: History,
     pub replays: Replays,
     hashes: Option<Hashes>,
+    observer: Option<Arc<dyn Observer>>,
     /// The time and position of the replayed entry that took longest, without the write to the store.
     pub slowest: (Duration, Position),
     last_flush: Instant,
@@ -241,6 +243,7 @@ impl Applier {
             history,
             replays: Replays::default(),
             hashes: None,
+            observer: None,
             slowest: (Duration::ZERO, Position::NONE),
             last_flush: Instant::now(),
             flushing: Arc::default(),
@@ -550,6 +553,7 @@ impl Applier {
         };
         let mut applied = self.in_steps(entry.position, &body, batch).map_err(|lost| Stop::Fatal(lost.into()))?;
         self.metrics.entry(&applied);
+        self.show_changes(entry, &body, &applied, batch).map_err(|lost| Stop::Fatal(lost.into()))?;
         batch.add(std::mem::take(&mut applied.changes), &applied.dirty);
         Ok(Some((body, applied)))
     }

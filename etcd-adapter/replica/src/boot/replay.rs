@@ -129,6 +129,7 @@ pub async fn replay_once(
     let mut applier = Applier::new(state, store.clone(), boot::journal_key(&description), env.drive);
     applier.check_against(history);
     applier.note_hashes(env.hashes.clone());
+    applier.observe(env.observer.clone());
     let target = journal.check_tail().await?.tail;
     let (entries, worker): (Arc<dyn ReadJournal>, _) =
         (Arc::new(JournalSource::new(journal)), Worker::begin(env.drive, "apply")?);

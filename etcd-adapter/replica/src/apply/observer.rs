@@ -1,0 +1,48 @@
+//! Shows the changes of a one-time replay to its caller, with the time and the user of each.
+
+use std::sync::Arc;
+
+use etcd_state::command::EntryBody;
+use etcd_state::mvcc::{Applied, At, Row, ValueLost, Values, Version};
+use journal_client::TailEntry;
+
+use super::Applier;
+use crate::env::{Change, Observer};
+use crate::store::{Batch, Staged};
+
+impl Applier {
+    pub fn observe(&mut self, observer: Option<Arc<dyn Observer>>) {
+        self.observer = observer;
+    }
+
+    /// Call this after an entry is applied, and before its changes are added to `batch`.
+    pub(super) fn show_changes(
+        &self,
+        entry: &TailEntry,
+        body: &EntryBody,
+        applied: &Applied,
+        batch: &Batch,
+    ) -> Result<(), ValueLost> {
+        let Some(observer) = &self.observer else { return Ok(()) };
+        for row in applied.changes.iter().filter(|row| observer.wants(&row.key)) {
+            let before = match row.at.sub.checked_sub(1) {
+                Some(sub) => At { sub, ..row.at },
+                None => At::end_of(row.at.main - 1),
+            };
+            // The index still has this version, because it forgets versions only between batches.
+            let version = self.state.read().index().at(&row.key, before).copied().filter(|it| !it.is_tombstone());
+            let read = |Version { at, create, version, lease, .. }| {
+                let value = match applied.changes.binary_search_by_key(&at, |row| row.at) {
+                    Ok(index) => applied.changes[index].value.clone(),
+                    Err(_) => Staged { store: &self.store, batch }.values(&[at])?.pop().unwrap_or_default(),
+                };
+                Ok::<_, ValueLost>(Row { at, key: row.key.clone(), value, create, version, lease })
+            };
+            let previous = version.map(read).transpose()?;
+            let command = applied.replies.partition_point(|reply| reply.revision < row.at.main);
+            let user = body.caller(command).map_or("", |caller| &caller.user);
+            observer.on_change(Change { position: entry.position, time_ms: entry.time_ms, user, row, previous });
+        }
+        Ok(())
+    }
+}

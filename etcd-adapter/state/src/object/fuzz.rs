@@ -1,0 +1,59 @@
+//! The entry point for fuzzing the reader of values, and its sample inputs. Only tests and the fuzz target use this
+//! module.
+
+use super::Value;
+
+/// Reads arbitrary bytes as a value, and returns the outcome.
+pub fn read(bytes: &[u8]) -> &'static str {
+    match Value::read(bytes) {
+        Value::Object(_) => "an object",
+        Value::Encrypted(_) => "encrypted",
+        Value::Opaque => "opaque",
+    }
+}
+
+/// A Service, a claim and a definition, each in protobuf and in JSON, and an encrypted value.
+pub fn corpus() -> Vec<Vec<u8>> {
+    let text = |number, text: &str| field(number, &[text.into()]);
+    let object = |api_version, kind, meta: &[Vec<u8>], spec: &[Vec<u8>]| {
+        let type_meta = field(1, &[text(1, api_version), text(2, kind)]);
+        [b"k8s\0".to_vec(), type_meta, field(2, &[field(1, meta), field(2, spec)])].concat()
+    };
+    let manager = |name, seconds| field(17, &[text(1, name), field(4, &[vec![1 << 3, seconds]])]);
+    let owner = field(13, &[text(1, "Shop"), text(3, "s"), text(4, "u2"), vec![6 << 3, 1]]);
+    let names = [text(1, "web"), text(3, "shop"), text(5, "u1")].concat();
+    let meta = [names, field(9, &[vec![1 << 3, 9]]), owner, manager("kubectl", 2), manager("helm", 1)];
+    let addresses = [text(3, "10.0.0.7"), text(18, "10.0.0.7"), text(18, "fd00::7")].concat();
+    let versions = [field(7, &[text(1, "v1")]), field(7, &[text(1, "v2")])];
+    vec![
+        object("v1", "Service", &meta, &[field(1, &[vec![5 << 3, 80]]), addresses, vec![12 << 3, 81]]),
+        br#"{"apiVersion":"v1","kind":"Service","metadata":{"name":"web","namespace":"shop","uid":"u1",
+            "deletionTimestamp":"2026-12-24T14:03:09Z",
+            "ownerReferences":[{"kind":"Shop","name":"s","uid":"u2","controller":true}],
+            "managedFields":[{"manager":"kubectl","time":"2026-12-24T14:03:02Z"},
+                {"manager":"helm","time":"2026-12-24T14:03:01Z"}]},
+            "spec":{"clusterIP":"10.0.0.7","clusterIPs":["10.0.0.7","fd00::7"],"ports":[{"nodePort":80}],
+                "healthCheckNodePort":81}}"#
+            .to_vec(),
+        object("v1", "PersistentVolumeClaim", &[], &[text(3, "disk")]),
+        br#"{"apiVersion":"v1","kind":"PersistentVolumeClaim","spec":{"volumeName":"disk"}}"#.to_vec(),
+        object("apiextensions.k8s.io/v1", "CustomResourceDefinition", &[], &versions),
+        br#"{"apiVersion":"apiextensions.k8s.io/v1","kind":"CustomResourceDefinition",
+            "spec":{"versions":[{"name":"v1"},{"name":"v2"}]}}"#
+            .to_vec(),
+        b"k8s:enc:aescbc:v1:key1:\x93\x07".to_vec(),
+    ]
+}
+
+/// A protobuf field that holds these parts.
+fn field(number: usize, parts: &[Vec<u8>]) -> Vec<u8> {
+    let (body, mut bytes) = (parts.concat(), Vec::new());
+    for mut value in [number << 3 | 2, body.len()] {
+        while value >= 0x80 {
+            bytes.push(value as u8 | 0x80);
+            value >>= 7;
+        }
+        bytes.push(value as u8);
+    }
+    [bytes, body].concat()
+}

@@ -1,0 +1,52 @@
+//! Kubernetes' JSON encoding, in which it stores custom resources and their definitions.
+
+use serde_json::Value as Json;
+
+use super::{CLAIM, DEFINITION, Object, Owner, SERVICE, by_time};
+
+pub(super) fn read(bytes: &[u8]) -> Option<Object> {
+    if !bytes.starts_with(b"{") {
+        return None;
+    }
+    // The parser limits the depth of nesting. Indexing gives `null` for anything that is missing.
+    let json: Json = serde_json::from_slice(bytes).ok()?;
+    let (meta, spec) = (&json["metadata"], &json["spec"]);
+    let owner = |it: &Json| Owner {
+        kind: text(&it["kind"]),
+        name: text(&it["name"]),
+        uid: text(&it["uid"]),
+        is_controller: it["controller"] == true,
+    };
+    // These times are all in UTC and of one length, so their texts sort as the times do.
+    let managers = list(&meta["managedFields"]).map(|it| (text(&it["time"]), text(&it["manager"])));
+    let mut object = Object {
+        api_version: text(&json["apiVersion"]),
+        kind: text(&json["kind"]),
+        name: text(&meta["name"]),
+        namespace: text(&meta["namespace"]),
+        uid: text(&meta["uid"]),
+        is_deleting: meta["deletionTimestamp"].is_string(),
+        owners: list(&meta["ownerReferences"]).map(owner).collect(),
+        managers: by_time(managers.collect()),
+        ..Object::default()
+    };
+    match object.group_and_kind() {
+        SERVICE => {
+            object.addresses = [&spec["clusterIP"]].into_iter().chain(list(&spec["clusterIPs"])).map(text).collect();
+            let ports = list(&spec["ports"]).map(|port| &port["nodePort"]).chain([&spec["healthCheckNodePort"]]);
+            object.node_ports = ports.filter_map(Json::as_u64).collect();
+        }
+        CLAIM => object.volume = text(&spec["volumeName"]),
+        DEFINITION => object.versions = list(&spec["versions"]).map(|version| text(&version["name"])).collect(),
+        _ => {}
+    }
+    Some(object)
+}
+
+fn text(json: &Json) -> String {
+    json.as_str().unwrap_or_default().to_owned()
+}
+
+fn list(json: &Json) -> impl Iterator<Item = &Json> {
+    json.as_array().into_iter().flatten()
+}
