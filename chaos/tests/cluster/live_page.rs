@@ -36,7 +36,9 @@ async fn the_page_of_a_node_shows_a_lost_node_also_on_a_phone() {
     if program.is_empty() {
         return skipped("the page of a node: there is no browser");
     }
-    let options = Options { tls: true, extra_clients: ADAPTERS.map(str::to_owned).to_vec(), ..Options::default() };
+    // Other tests share the disk, and the page must not report it as degraded.
+    let (flags, extra_clients) = (vec!["--disk-slow=10m".to_owned()], ADAPTERS.map(str::to_owned).to_vec());
+    let options = Options { tls: true, extra_clients, flags, ..Options::default() };
     let cluster = Cluster::start(options).await.unwrap();
     let _load = load(&cluster).await;
     let address = cluster.node(0).metrics_endpoint();
