@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures::{StreamExt, future, stream};
 use proto::journal::{self as wire, tail_reply};
-use proto::{JournalId, JournalName, Position};
+use proto::{JournalId, JournalName, Mark, Position};
 
 use super::admin::Repeat;
 use super::{Admin, RunReader, Settings, description};
@@ -89,6 +89,7 @@ pub struct RetiredJournal {
     logs: Arc<dyn RetiredLogs>,
     description: Description,
     committed: Position,
+    mark: Option<Mark>,
     others: Vec<String>,
     quota_bytes: u64,
 }
@@ -101,6 +102,7 @@ impl RetiredJournal {
             quota_bytes: described.journal.as_ref().map_or(0, |journal| journal.quota_bytes),
             description: description(described)?,
             committed: Position(reply.committed),
+            mark: reply.mark.map(Mark::from),
             others: reply.others,
         })
     }
@@ -113,6 +115,11 @@ impl RetiredJournal {
     /// The entries below this position were committed. Later ones may be those of a deposed leader.
     pub fn committed(&self) -> Position {
         self.committed
+    }
+
+    /// Identifies the history of the committed entries.
+    pub fn mark(&self) -> Option<Mark> {
+        self.mark
     }
 
     /// The names of the other journals in the directory.

@@ -22,6 +22,7 @@ use crate::identity::{ClusterId, DirLock};
 use crate::journal::Run;
 use crate::node::catalogue::Groups;
 use crate::process::fatal::ExitReason;
+use crate::raft::terms;
 use crate::refusal::{self, Reason, Refusal};
 use crate::salvage::{Survivor, WINDOW_BYTES, committed_of, end_of, is_client_entry, state_of};
 use crate::state::{self, Catalogue, GroupState, Stage};
@@ -144,7 +145,12 @@ impl Directory {
             ..wire::DescribeReply::default()
         };
         let committed = committed.min(tail);
-        Ok(wire::DescribeRetiredReply { description: Some(description), committed, others: Vec::new() })
+        let mark = match &self.logs {
+            Logs::Running(groups) => groups.get(id)?.mark_at(committed.saturating_sub(1)),
+            Logs::Stopped { .. } => terms::mark_in_stopped(&log, committed.saturating_sub(1)),
+        };
+        let (description, mark) = (Some(description), mark.map(Into::into));
+        Ok(wire::DescribeRetiredReply { description, committed, others: Vec::new(), mark })
     }
 
     pub fn read(&mut self, id: u64, from: u64) -> Result<wire::TailReply, Status> {

@@ -64,6 +64,11 @@ impl Group {
         }
     }
 
+    /// The mark of a position that this node knows to be committed.
+    pub fn mark_at(&self, position: u64) -> Option<Mark> {
+        self.progress.terms.mark(position)
+    }
+
     /// The mark of the last position below a confirmed tail.
     pub fn mark_of(&self, confirmed: ConfirmedTail) -> Option<Mark> {
         let terms = &self.progress.terms;

@@ -9,6 +9,7 @@
 //! both. The list of terms is stored with the replicated state, so that this comparison also works after a trim, which
 //! a checksum over the entries would not.
 
+use futures::FutureExt;
 use journal_log::{Kind, Log, LogEntry};
 use parking_lot::Mutex;
 use proto::peer::{History, TermStart};
@@ -97,6 +98,13 @@ impl Terms {
         };
         position.filter(|_| !Flaw::ReadersUncompared.is_planted())
     }
+}
+
+/// The mark of a committed position in a log on which no replica runs. Blocks while it reads.
+pub fn mark_in_stopped(log: &Log, position: u64) -> Option<Mark> {
+    let terms = Terms::default();
+    terms.load(log, Offload::Inline).now_or_never()?;
+    terms.mark(position)
 }
 
 /// The checksum of an entry in its mark.

@@ -207,6 +207,7 @@ impl Recoverer {
                         is_retired,
                         description,
                         committed,
+                        mark: log.mark(),
                         others,
                     });
                     seen.logs.insert(place, log);

@@ -237,6 +237,7 @@ fn mark_forks(survey: &mut Survey) {
     let journals = survey.summaries().map(|(_, it)| it.journal()).filter(|_| survey.serving.is_none());
     for journal in Vec::from_iter(journals) {
         let mut marks = survey.marks(journal);
+        marks.extend(survey.logs_of(journal).filter_map(|log| Some((log.place.clone(), log.mark?))));
         marks.retain(|(place, _)| !survey.forked.contains_key(place));
         let Some((furthest, own)) = marks.iter().max_by_key(|(_, mark)| mark.position) else { continue };
         let others = marks.iter().filter(|(_, mark)| mark.contradicts(own));

@@ -54,6 +54,8 @@ pub struct Log {
     pub description: Description,
     /// The entries from this position on may be those of a deposed leader.
     pub committed: Position,
+    /// The mark of the last committed position.
+    pub mark: Option<Mark>,
     /// The names of the other journals in the directory.
     pub others: Vec<String>,
 }

@@ -9,7 +9,7 @@ use journal_client::{
     Description, Entry, Error, Journal, MemoryJournal, NamedNode, NodeStatus, ReadJournal, RetiredDirectory,
 };
 use proto::journal::{GroupStatus, JournalInfo, Members, SeenLeader, Voters};
-use proto::{JournalId, Lineage, Position};
+use proto::{JournalId, Lineage, Mark, Position};
 
 use super::plan::{Orders, Plan, Source, Step, plan};
 use super::read::{Differs, replay_through};
@@ -89,7 +89,15 @@ impl Survey {
         let description =
             Description { id, cluster_id, lineage: Lineage(1), generation: 10, term, start, tail, ..base };
         let (place, committed) = (log_place(term), Position(40));
-        self.logs.push(Log { place, is_running: false, is_retired: true, description, committed, others: Vec::new() });
+        self.logs.push(Log {
+            place,
+            is_running: false,
+            is_retired: true,
+            description,
+            committed,
+            mark: None,
+            others: Vec::new(),
+        });
         self
     }
 
@@ -218,6 +226,20 @@ fn two_histories_that_never_met_stop_the_plan() {
         assert_eq!(source(beside(other.clone()), None), Err(Cause::Forked));
         assert_eq!(source(beside(other), Some("b")), Ok(adapter("b")));
     }
+}
+
+#[test]
+fn a_log_is_not_listed_under_the_history_of_a_further_adapter() {
+    let beside_adapter = |nonce| {
+        let further = Summary { mark: Some(SummaryMark(399, 30, 7)), ..summary("a", 400) };
+        let mut survey = formed().with(further).with_log(3, 1, 50);
+        survey.logs[0].mark = Some(Mark { position: Position(39), since: Position(30), nonce, checksum: 0 });
+        survey
+    };
+    let source = |survey: Survey, continues| survey.by_hand(continues).map(|plan| plan.unwrap().1);
+    assert_eq!(source(beside_adapter(7), None), Ok(adapter("a")));
+    assert_eq!(source(beside_adapter(8), None), Err(Cause::Forked));
+    assert_eq!(source(beside_adapter(8), Some("n3")), Ok(log_place(3)));
 }
 
 #[test]
