@@ -17,7 +17,7 @@ use proto::journal as wire;
 use proto::journal::journal_client::JournalClient;
 use proto::{JournalId, Position};
 use tokio::sync::watch;
-use tokio::time::{Duration, Instant};
+use tokio::time::{Duration, Instant, timeout};
 use tonic::{Response, Status};
 
 use super::marks::Marks;
@@ -51,7 +51,15 @@ struct State {
     unready: Option<(String, Instant)>,
     /// When the member list was last requested. `None` if a refresh is due now.
     refreshed: Option<Instant>,
+    /// When the other nodes were last asked whether a silent leader was replaced.
+    asked_others: Option<Instant>,
 }
+
+/// A leader that has not answered for this long may be frozen or cut off, so the client asks the other nodes. They need
+/// more than twice this time to replace such a leader.
+pub(super) const SILENT: Duration = Duration::from_millis(200);
+/// Interval at which the other nodes are asked then.
+pub(super) const ASK_OTHERS_EVERY: Duration = Duration::from_millis(50);
 
 /// Interval at which a running client refreshes the member list. A separate call is needed, because append and tail
 /// streams do not carry the list.
@@ -181,6 +189,42 @@ impl Leader {
         });
     }
 
+    /// Asks all nodes but the `silent` leader who leads, in the background. A newer term wakes every call and stream
+    /// that waits for that leader.
+    pub fn ask_others(self: &Arc<Self>, silent: &str) {
+        {
+            let mut state = self.state.lock();
+            if state.asked_others.is_some_and(|at| at.elapsed() < ASK_OTHERS_EVERY) {
+                return;
+            }
+            state.asked_others = Some(Instant::now());
+        }
+        for address in self.nodes.addresses().into_iter().filter(|address| address != silent) {
+            let leader = self.clone();
+            tokio::spawn(async move { drop(leader.describe(&address).await) });
+        }
+    }
+
+    /// Awaits a call to the node at `address`, which may be repeated. Gives the call up if it is slow, and a later term
+    /// has a leader.
+    pub async fn unless_replaced<T>(self: &Arc<Self>, address: &str, call: impl Future<Output = T>) -> Option<T> {
+        let term = self.newest_term();
+        let replaced = async {
+            tokio::time::sleep(SILENT).await;
+            loop {
+                self.ask_others(address);
+                if timeout(ASK_OTHERS_EVERY, self.newer_than(term)).await.is_ok() {
+                    return;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            answer = call => Some(answer),
+            () = replaced => None,
+        }
+    }
+
     // ---- finding the leader -----------------------------------------------------------------
 
     /// The leader's address: the cached address if there is one, otherwise the result of asking the nodes.
@@ -254,7 +298,7 @@ impl Leader {
 
     /// Asks all nodes in parallel who the leader is, and returns the first hint that is neither from an older term nor
     /// marked as failed. If there is no such hint, returns the hint with the highest term. Stops waiting for further
-    /// replies once a majority has named the same leader.
+    /// replies once a majority has named the same leader, and soon after a majority has replied at all.
     async fn search(&self) -> Result<String, Error> {
         let addresses = self.nodes.addresses();
         let majority = addresses.len() / 2 + 1;
@@ -268,7 +312,12 @@ impl Leader {
         let mut named: BTreeMap<(u64, String), usize> = BTreeMap::new();
         let mut refusals = Vec::new();
         let mut errors = Vec::new();
-        while let Some((address, reply)) = replies.next().await {
+        let mut replied = 0;
+        loop {
+            // During an election the nodes name no leader, and the node that has not replied may be the frozen one.
+            let wait = if replied >= majority { ASK_OTHERS_EVERY } else { 2 * self.attempt_timeout };
+            let Ok(Some((address, reply))) = timeout(wait, replies.next()).await else { break };
+            replied += usize::from(reply.is_ok());
             let reply = match reply {
                 Ok(reply) => reply,
                 Err(error) => {
@@ -327,7 +376,7 @@ impl Leader {
 
     /// Awaits one attempt of a call, within `attempt_timeout`.
     pub async fn attempt<T>(&self, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Error> {
-        match tokio::time::timeout(self.attempt_timeout, call).await {
+        match timeout(self.attempt_timeout, call).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => Err(error_of_status(&status)),
             Err(_) => Err(Error::Unavailable(format!("no answer in {:?}", self.attempt_timeout))),
@@ -336,7 +385,10 @@ impl Leader {
 
     /// Sends an idempotent call that only the leader answers. Retries at the current leader until the call succeeds or
     /// the deadline passes.
-    pub async fn ask<T, F>(&self, call: impl Fn(JournalClient<ClusterChannel>) -> F + Send) -> Result<T, Error>
+    pub async fn ask<T, F>(
+        self: &Arc<Self>,
+        call: impl Fn(JournalClient<ClusterChannel>) -> F + Send,
+    ) -> Result<T, Error>
     where
         F: Future<Output = Result<Response<T>, Status>> + Send,
     {
@@ -358,7 +410,7 @@ impl Leader {
 
     /// Makes one attempt of a call that only the leader answers. Returns the answer and the address it came from.
     pub async fn ask_once<T, F>(
-        &self,
+        self: &Arc<Self>,
         call: &(impl Fn(JournalClient<ClusterChannel>) -> F + Send),
     ) -> Result<(String, T), Failure>
     where
@@ -366,7 +418,7 @@ impl Leader {
     {
         let address = self.find().await.map_err(Failure::later)?;
         let client = self.nodes.writing(&address).map_err(Failure::later)?;
-        match self.attempt(call(client)).await {
+        match self.unless_replaced(&address, self.attempt(call(client))).await.ok_or_else(Failure::replaced)? {
             Ok(answer) => Ok((address, answer)),
             Err(error) => Err(self.classify(&address, error)),
         }
@@ -390,13 +442,17 @@ impl Leader {
 #[derive(Debug)]
 pub(crate) struct Failure {
     pub error: Error,
-    /// True if the refusal named another node as the leader, so that the next attempt need not wait.
+    /// True if another node is known to lead, so that the next attempt need not wait.
     pub retry_at_once: bool,
 }
 
 impl Failure {
     fn later(error: Error) -> Self {
         Failure { error, retry_at_once: false }
+    }
+
+    pub fn replaced() -> Self {
+        Failure { error: Error::Unavailable("the leader was replaced before it answered".into()), retry_at_once: true }
     }
 
     /// Whether another attempt would get the same answer.

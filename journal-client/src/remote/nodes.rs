@@ -188,10 +188,11 @@ impl Backoff {
         self.0 = Self::FIRST;
     }
 
-    /// The next pause. Each is twice as long as the one before, up to `LONGEST`.
+    /// The next pause. Each is a quarter longer than the one before, up to `LONGEST`. So the pauses add little to the
+    /// time that an election takes.
     pub fn next_delay(&mut self) -> Duration {
         let now = self.0;
-        self.0 = (now * 2).min(Self::LONGEST);
+        self.0 = (now + now / 4).min(Self::LONGEST);
         now
     }
 }

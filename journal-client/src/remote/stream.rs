@@ -9,16 +9,18 @@ use std::time::Duration;
 use futures::FutureExt;
 use proto::journal as wire;
 use proto::journal::append_reply::Outcome;
+use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Streaming;
 
-use super::leader::{Failure, Leader};
+use super::leader::{ASK_OTHERS_EVERY, Failure, Leader, SILENT};
 use super::queue::{End, Next, Queue, Requests};
 use crate::error::{Error, Reason, Refusal};
 use crate::refusal::error_of_status;
 
 /// After the client learns of a newer term, it waits this long for the remaining answers of the old leader. A short
 /// wait is enough, because a leader that steps down ends its streams at once and answers their remaining entries. So
-/// those answers are usually in flight by the time the client learns of the newer term.
+/// those answers are usually in flight by the time the client learns of the newer term. The time for which the old
+/// leader has been silent counts towards this wait.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// An append stream that the server has opened.
@@ -59,7 +61,8 @@ pub(super) async fn open(queue: &Arc<Queue>, leader: &Arc<Leader>) -> Result<App
             None => Err(Error::Unavailable("the append stream ended before it was opened".into())),
         }
     };
-    let opened = match tokio::time::timeout(leader.attempt_timeout, opening).await {
+    let opening = tokio::time::timeout(leader.attempt_timeout, opening);
+    let opened = match leader.unless_replaced(&address, opening).await.ok_or_else(Failure::replaced)? {
         Ok(opened) => opened,
         Err(_) => Err(Error::Unavailable(format!("{address} did not open an append stream in time"))),
     };
@@ -117,12 +120,16 @@ impl AppendStream {
         // every entry that it gave to Raft. So the entries that are still unanswered never reached Raft, and count as
         // rejected too.
         let mut last_rejection = None;
+        // A periodic check finds a silent leader, so that an append needs no timer of its own.
+        let check = sleep(SILENT);
+        tokio::pin!(check);
+        let mut silent_since: Option<Instant> = None;
         loop {
             tokio::select! {
                 biased;
                 reply = self.replies.message() => match reply {
                     Ok(Some(reply)) => {
-                        last_rejection = rejection(&reply);
+                        (last_rejection, silent_since) = (rejection(&reply), None);
                         if let Err(violation) = self.on_reply(reply) {
                             tracing::error!(node = %self.address, violation, "append protocol violated");
                             return End::Lost(format!("{} violates the protocol: {violation}", self.address));
@@ -142,7 +149,15 @@ impl AppendStream {
                 },
                 () = &mut newer => {
                     self.queue.leave();
-                    leave_timeout.set(tokio::time::sleep(LEAVE_TIMEOUT).fuse());
+                    leave_timeout.set(sleep_until(silent_since.unwrap_or_else(Instant::now) + LEAVE_TIMEOUT).fuse());
+                }
+                () = &mut check => {
+                    let now = Instant::now();
+                    let is_silent = self.queue.unanswered() && now - *silent_since.get_or_insert(now) >= SILENT;
+                    if is_silent {
+                        leader.ask_others(&self.address);
+                    }
+                    check.as_mut().reset(now + if is_silent { ASK_OTHERS_EVERY } else { SILENT });
                 }
                 () = &mut leave_timeout => {
                     return End::Lost(format!(

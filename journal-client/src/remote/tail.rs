@@ -13,7 +13,7 @@ use proto::journal::tail_reply::Kind;
 use tokio::time::Instant;
 use tonic::Streaming;
 
-use super::leader::Leader;
+use super::leader::{Failure, Leader};
 use super::nodes::Backoff;
 use super::run::RunReader;
 use crate::error::{Error, Reason, TailError};
@@ -231,7 +231,8 @@ impl RemoteTail {
             mark: self.leader.marks.last(),
         };
         let mut client = self.leader.nodes.reading(address)?;
-        self.leader.attempt(client.tail(request)).await
+        let opened = self.leader.unless_replaced(address, self.leader.attempt(client.tail(request))).await;
+        opened.unwrap_or_else(|| Err(Failure::replaced().error))
     }
 
     /// Chooses the node to read from. Avoids the node that failed last, unless it is the only node.

@@ -240,10 +240,11 @@ impl Proposals {
                 Break::Stream => {}
             }
             self.drop_readers();
-            // Reset the backoff if the stream acknowledged an entry. The journal worked until this failure, so a prompt
-            // retry may succeed.
+            // Resend at once if the stream acknowledged an entry, because the journal worked until this failure.
             pause = if self.acknowledged { RETRY_MIN } else { (pause * 2).min(RETRY_MAX) };
-            sleep(pause).await;
+            if !self.acknowledged {
+                sleep(pause).await;
+            }
         }
     }
 
