@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use journal_client::{Journal, ReadJournal, RemoteJournal};
 use journal_log::disk::fault::{Fault, Op};
+use journal_server::raft::suspect_at_random;
 use proto::{JournalId, Position};
 use rand::Rng;
 use rand::rngs::StdRng;
@@ -39,6 +40,8 @@ impl Faults {
     /// Injects the number of faults that the profile specifies.
     pub async fn run(&mut self) {
         let profile = self.world.profile.clone();
+        // In two of three worlds the followers also suspect their leader without a reason: every second, or every four.
+        suspect_at_random(*[0, 4, 16].choose(&mut self.rng).expect("the list is not empty"));
         for _ in 0..profile.faults {
             let pause = profile.pause.mul_f64(self.rng.random_range(0.2..2.0));
             sleep(pause).await;
@@ -51,6 +54,7 @@ impl Faults {
     /// Ends all faults of links, disks and machines. A member change that is in progress continues.
     pub async fn heal(&mut self) {
         self.world.trace.event("all faults end");
+        suspect_at_random(0);
         self.healing.cancel();
         while self.outages.join_next().await.is_some() {}
         self.world.wire.restore_all_links();

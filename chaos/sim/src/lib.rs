@@ -12,6 +12,7 @@ pub mod clock;
 mod cluster;
 mod decay;
 mod etcd;
+mod failover;
 mod faults;
 mod flip;
 mod invariants;

@@ -46,12 +46,13 @@ pub enum PlantedBug {
     SurvivorWins,
     /// A follower answers a tail check from its own log and that of the other follower.
     QuorumRead,
-    /// A follower delivers too early, a tail check ignores that followers deliver early, or a node overlooks a fork.
+    /// A follower delivers too early, a tail check ignores that followers deliver early, a node overlooks a fork, or a
+    /// minority begins an election.
     Raft(Flaw),
 }
 
 impl PlantedBug {
-    pub const ALL: [(&'static str, PlantedBug); 22] = [
+    pub const ALL: [(&'static str, PlantedBug); 23] = [
         ("nothing-synced", PlantedBug::NothingSynced),
         ("segments-not-synced", PlantedBug::SegmentsNotSynced),
         ("cache-trusted", PlantedBug::CacheTrusted),
@@ -74,6 +75,7 @@ impl PlantedBug {
         ("unsynced-announced", PlantedBug::Raft(Flaw::Unsynced)),
         ("earlier-term", PlantedBug::Raft(Flaw::EarlierTerm)),
         ("readers-uncompared", PlantedBug::Raft(Flaw::ReadersUncompared)),
+        ("minority-elects", PlantedBug::Raft(Flaw::MinorityElects)),
     ];
 }
 

@@ -24,6 +24,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::cluster::{RECOVERY, TestCluster, eventually};
 use super::etcd;
 use super::etcd::recovery::Story;
+use super::failover;
 use super::node::End;
 use super::profile::{DiskSpeed, Profile};
 use super::repair;
@@ -52,6 +53,10 @@ pub enum Scenario {
     ReplacedLeader,
     /// The leadership is transferred to a node that has just been cut off.
     SilentSuccessor,
+    /// Under load, one leader after the other is killed, loses power, or is frozen for a moment.
+    LeaderGone,
+    /// One follower after the other hears nothing from the leader, which the other follower still hears.
+    DeafFollower,
     /// Reads from the leader's disk fail until the leader stops retrying them. Then the disk works again.
     ReadsFail,
     /// A follower restarts with fewer entries than it acknowledged, because an old backup was restored or an operator
@@ -86,7 +91,7 @@ const fn ms(ms: u64) -> Duration {
 }
 
 impl Scenario {
-    pub const ALL: [(&'static str, Scenario); 59] = [
+    pub const ALL: [(&'static str, Scenario); 61] = [
         ("commit-hint", Scenario::CommitHint),
         ("wiped-voter", Scenario::WipedVoter),
         ("page-cache", Scenario::PageCache),
@@ -94,6 +99,8 @@ impl Scenario {
         ("leader-sync-fails", Scenario::LeaderSyncFails),
         ("replaced-leader", Scenario::ReplacedLeader),
         ("silent-successor", Scenario::SilentSuccessor),
+        ("leader-gone", Scenario::LeaderGone),
+        ("deaf-follower", Scenario::DeafFollower),
         ("reads-fail", Scenario::ReadsFail),
         ("old-backup", Scenario::OldBackup),
         ("lost-voter", Scenario::LostVoter),
@@ -200,6 +207,8 @@ impl Scenario {
             Scenario::LeaderSyncFails => leader_sync_fails(cluster, rng).await,
             Scenario::ReplacedLeader => replaced_leader(cluster).await,
             Scenario::SilentSuccessor => silent_successor(cluster).await,
+            Scenario::LeaderGone => failover::leader_gone(cluster, rng).await,
+            Scenario::DeafFollower => failover::deaf_follower(cluster).await,
             Scenario::ReadsFail => reads_fail(cluster, rng).await,
             Scenario::OldBackup => old_backup(cluster, rng).await,
             Scenario::LostVoter => lost_voter(cluster, rng).await,

@@ -14,6 +14,7 @@ mod installers;
 mod new;
 mod operator;
 mod recover;
+mod small_third;
 mod stock;
 mod switch;
 mod takeover;

@@ -34,6 +34,16 @@ fn another_voter_takes_over_from_a_silent_successor() {
 }
 
 #[test]
+fn followers_replace_a_leader_that_is_gone_at_once() {
+    run_scenario("leader-gone", 4);
+}
+
+#[test]
+fn no_minority_deposes_a_leader() {
+    run_scenario("deaf-follower", 2);
+}
+
+#[test]
 fn a_replica_runs_again_after_its_disk_refused_reads() {
     run_scenario("reads-fail", 10);
 }

@@ -102,6 +102,7 @@ fn planted_bugs_are_found() {
     }
     // Random worlds hardly ever show this bug, because the peers repair the damage, or the node joins anew.
     assert_found("failures-hidden", &["--scenario", "leader-sync-fails"], 4, &["the leader exits because its disk"]);
+    assert_found("minority-elects", &["--scenario", "deaf-follower"], 4, &["one follower has deposed"]);
 }
 
 /// At startup, a node must sync the files that it finds, because their data may be only in the page cache. The planted

@@ -16,6 +16,7 @@ use crate::api::caller::Caller;
 use crate::api::rules::Rules;
 use crate::identity::Identity;
 use crate::identity::handshake::Handshake;
+use crate::journal::Admission;
 use crate::journal::repair::registry::{Answer, Repairs};
 use crate::node::Node;
 use crate::node::retirement::Retirement;
@@ -83,9 +84,9 @@ impl peer_server::Peer for PeerService {
         request: Request<Streaming<wire::ControlRequest>>,
     ) -> Result<Response<Self::ControlStream>, Status> {
         let (from, context) = self.admit(request.metadata(), request.extensions())?;
-        let service = self.clone();
+        let (service, stream) = (self.clone(), ControlStream(context));
         let answer = move |request: wire::ControlRequest| {
-            let (service, context) = (service.clone(), context.clone());
+            let (service, context) = (service.clone(), stream.context());
             async move {
                 let kind = match request.kind {
                     Some(kind) => service.control_one(&context, from, kind).await,
@@ -175,7 +176,11 @@ impl PeerService {
                 control_reply::Kind::Transfer(replica(request.group_id)?.transfer(request).await?)
             }
             // The term of this node says nothing about a leader of another history.
-            control_request::Kind::Confirm(_) | control_request::Kind::LeaderTail(_) if forks.has_met(from.0) => {
+            control_request::Kind::Confirm(_)
+            | control_request::Kind::LeaderTail(_)
+            | control_request::Kind::Poll(_)
+                if forks.has_met(from.0) =>
+            {
                 return Err("the two nodes have different histories".to_owned());
             }
             control_request::Kind::Compare(request) => {
@@ -186,6 +191,9 @@ impl PeerService {
             control_request::Kind::Confirm(request) => {
                 control_reply::Kind::Confirm(replica(request.group_id)?.confirm())
             }
+            control_request::Kind::Poll(request) => {
+                control_reply::Kind::Poll(replica(request.group_id)?.poll(self.node.reluctance()))
+            }
             control_request::Kind::LeaderTail(request) => {
                 let group = context.groups.get(request.group_id).map_err(|refusal| refusal.to_string())?;
                 control_reply::Kind::LeaderTail(group.tail_for(from.0)?)
@@ -195,6 +203,22 @@ impl PeerService {
                 control_reply::Kind::Health(self.node.answer(from, &context.groups))
             }
         })
+    }
+}
+
+/// Lives as long as a control stream, and tells the followers on this node when that ends, because the sender may have
+/// been their leader.
+struct ControlStream(ServiceContext);
+
+impl ControlStream {
+    fn context(&self) -> ServiceContext {
+        self.0.clone()
+    }
+}
+
+impl Drop for ControlStream {
+    fn drop(&mut self) {
+        self.0.groups.shared().peers.on_broken();
     }
 }
 

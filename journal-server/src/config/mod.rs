@@ -37,6 +37,8 @@ pub struct Config {
     pub name: String,
     /// The failure domain of this machine. Empty if it shares none with another node.
     pub zone: String,
+    /// Whether this node leads only as a last resort.
+    pub leads_last: bool,
     pub data_dir: PathBuf,
     pub listen: Vec<SocketAddr>,
     /// Where other nodes and clients reach this node: `host:port`. Port 0 stands for the port that the listener was
@@ -220,6 +222,7 @@ fn build(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> Result
         },
         disk_quota: given.get("disk-quota", values::size::<u64>).filter(|quota| *quota > 0),
         zone: given.get("zone", values::node_name).unwrap_or_default(),
+        leads_last: given.get("lead", values::leads_last).unwrap_or_default(),
         replace_after: given.get("replace-after", values::replace_after).unwrap_or_default(),
         drain: given.get("drain-timeout", values::duration).unwrap_or_default(),
         notify_socket: environment.get("NOTIFY_SOCKET").cloned(),

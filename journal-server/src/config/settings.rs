@@ -21,6 +21,7 @@ pub const SETTINGS: &[Flag] = &[
     flag(NODE, "config", "FILE", "", "A TOML file of settings; each key is a flag without the leading --"),
     flag(NODE, "name", "NAME", "", "Display name of this node"),
     flag(NODE, "zone", "NAME", "", "Failure domain of this machine; no zone automatically gains a majority of votes"),
+    flag(NODE, "lead", "any|last", "any", "With `last`, this node leads only while no other voter can"),
     flag(NODE, "data-dir", "DIR", "", "Directory for all durable data; two nodes must not share it"),
     flag(NODE, "listen", "IP:PORT,...", "127.0.0.1:7400", "Addresses to listen on for clients and other nodes"),
     flag(

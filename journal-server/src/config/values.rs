@@ -56,6 +56,15 @@ pub fn replace_after(text: &str) -> Result<Duration, String> {
     time.ok_or_else(|| "write 2s to 1h, or 0 to turn it off".into())
 }
 
+/// Whether the node leads only as a last resort.
+pub fn leads_last(text: &str) -> Result<bool, String> {
+    match text {
+        "any" => Ok(false),
+        "last" => Ok(true),
+        _ => Err("write any or last: a voter cannot refuse to lead, because it may have the newest entries".into()),
+    }
+}
+
 pub fn text(text: &str) -> Result<String, String> {
     Ok(text.into())
 }

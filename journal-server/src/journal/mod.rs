@@ -193,6 +193,9 @@ impl Group {
         shared.tasks.spawn(leadership_task);
         shared.tasks.spawn(check_task);
         shared.tasks.spawn(follower_check_task);
+        let (watched, admission) = (replica.clone(), shared.admission.clone());
+        let watch_leader = async move { watched.watch_leader(|| admission.reluctance()).await };
+        shared.tasks.spawn(stop.clone().run_until_cancelled_owned(watch_leader));
         shared.tasks.spawn(follow_trims(replica.clone(), progress.clone(), stop.clone()));
         shared.tasks.spawn(note_members(shared.clone(), id, replica.clone(), progress.clone(), stop.clone()));
         shared.tasks.spawn(repair::scrub(shared.clone(), engine.log.clone(), stop.clone()));
@@ -383,7 +386,8 @@ impl Group {
         voters.retain(|id| *id != self.shared.node() && !self.replica.acknowledged().is_quarantined(*id));
         let last = self.replica.log().last().map_or(0, |last| last.position);
         let candidates = Candidates { voters, matched: status.matched.clone(), last };
-        let target = candidates.successor(to, &may_lead)?;
+        let is_preferred = |node| may_lead(node) && !self.shared.admission.leads_last(node);
+        let target = candidates.successor(to, is_preferred).or_else(|_| candidates.successor(to, &may_lead))?;
         let address = status.nodes.get(&target).map(|member| member.address.clone());
 
         let Some(_transfer) = self.leadership.begin_transfer(refusal::moved(address)) else {

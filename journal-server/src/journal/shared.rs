@@ -80,6 +80,16 @@ pub trait Admission: Send + Sync + 'static {
     /// Whether a leadership may be transferred to this peer.
     fn may_lead(&self, node: u64) -> bool;
 
+    /// Whether this peer should lead only as a last resort.
+    fn leads_last(&self, _node: u64) -> bool {
+        false
+    }
+
+    /// How unfit this node is to lead: see `PollReply` in `peer.proto`.
+    fn reluctance(&self) -> u32 {
+        0
+    }
+
     /// Whether an entry of this size is admitted.
     fn admit(&self, urgent: bool, bytes: usize) -> Result<(), Refusal>;
 

@@ -34,6 +34,13 @@ impl Links {
         self.answers.keys().copied().collect()
     }
 
+    /// The members that reach all members that `own` reaches. None of them would give a leadership back to `own`.
+    pub fn as_good(&mut self, own: u64, now: Instant) -> BTreeSet<u64> {
+        let mut reached = self.reached(now);
+        reached.insert(own);
+        self.answers.iter().filter(|(_, (_, theirs))| theirs.is_superset(&reached)).map(|(id, _)| *id).collect()
+    }
+
     /// The nodes that should lead instead of `own`. The wait begins anew after each result that is not empty, which
     /// limits the rate of transfers that fail.
     pub fn better_leaders(&mut self, own: u64, now: Instant) -> BTreeSet<u64> {

@@ -65,6 +65,7 @@ pub async fn run(node: Arc<Node>, groups: Arc<Groups>, disk: Disk, starting: Che
         node.peer_disks.lock().set_quarantined(status.nodes.keys().copied().filter(quarantined).collect());
         node.transfer_when_short_of_space(&groups).await;
         node.transfer_around_broken_link(&groups).await;
+        node.transfer_as_last_resort(&groups).await;
         // The disk monitor asks for a transfer of the leaderships when the disk is slow. At that moment there may be no
         // other node that is fit to lead, and the monitor repeats its request only rarely. So keep the request pending
         // for as long as the disk stays slow.

@@ -9,6 +9,7 @@ pub mod forks;
 pub mod forming;
 pub(crate) mod gauges;
 mod history;
+mod last_resort;
 mod level;
 mod links;
 pub mod maintenance;
@@ -35,6 +36,7 @@ use crate::node::catalogue::Groups;
 use crate::node::exchange::checks::Checks;
 use crate::node::forming::Forming;
 use crate::node::history::History;
+use crate::node::last_resort::LastResort;
 use crate::node::links::Links;
 use crate::node::peer_disks::{DiskReport, PeerDisks};
 use crate::process::disk::{Disk, DiskHealth, SpaceLevel, UrgentRateLimit};
@@ -45,6 +47,8 @@ use crate::refusal::{self, Reason, Refusal};
 pub struct Node {
     name: String,
     zone: String,
+    /// Set if this node leads only as a last resort.
+    last_resort: Option<Mutex<LastResort>>,
     address: String,
     identity: Identity,
     pub disk: Disk,
@@ -131,6 +135,7 @@ impl Node {
         Arc::new(Node {
             name: config.name.clone(),
             zone: config.zone.clone(),
+            last_resort: config.leads_last.then(Mutex::default),
             address: address.to_owned(),
             identity,
             disk,
@@ -167,6 +172,7 @@ impl Node {
             checkpoints_held: groups.checkpoints_held(),
             serves: self.health.serves(),
             zone: self.zone.clone(),
+            leads_last: self.last_resort.is_some(),
             ..NodeHealth::default()
         }
     }
@@ -195,10 +201,9 @@ impl Node {
     pub fn on_report(&self, from: NodeId, health: NodeHealth) {
         self.checks.lock().on_report(from.0, &health, Instant::now());
         let (space_level, disk) = (SpaceLevel::from_wire(health.space_level), DiskHealth::from_wire(health.disk));
-        let NodeHealth { level, checkpoints_held, .. } = health;
-        self.peer_disks
-            .lock()
-            .on_report(from.0, DiskReport { at: Instant::now(), space_level, disk, level, checkpoints_held });
+        let NodeHealth { level, checkpoints_held, leads_last, .. } = health;
+        let report = DiskReport { at: Instant::now(), space_level, disk, level, checkpoints_held, leads_last };
+        self.peer_disks.lock().on_report(from.0, report);
     }
 
     /// Whether entries (`urgent` or ordinary) are refused, because too few of the nodes that answer have space.
@@ -257,6 +262,25 @@ impl Node {
         if !better.is_empty() && groups.all().iter().any(has_successor) {
             tracing::warn!("another voter reaches more members than this node: giving leadership away");
             groups.hand_over(|id| better.contains(&id)).await;
+        }
+    }
+
+    /// If this node leads only as a last resort, transfers its leaderships to a voter that is fit to lead.
+    async fn transfer_as_last_resort(&self, groups: &Groups) {
+        let Some(last_resort) = &self.last_resort else { return };
+        let successors = {
+            let (now, mut last_resort) = (Instant::now(), last_resort.lock());
+            let (as_good, disks) = (self.links.lock().as_good(groups.shared().node(), now), self.peer_disks.lock());
+            let mut fit = disks.willing();
+            if fit.is_empty() && disks.has_other_voters() && !std::mem::replace(&mut last_resort.has_warned, true) {
+                tracing::warn!("every voter leads only as a last resort, so that setting has no effect");
+            }
+            fit.retain(|id| disks.has_space_to_lead(*id) && as_good.contains(id));
+            last_resort.successors(&fit, groups.all().iter().any(|group| group.transferable_term().is_some()), now)
+        };
+        if !successors.is_empty() {
+            tracing::info!("this node leads only as a last resort: giving leadership away");
+            groups.hand_over(|id| successors.contains(&id)).await;
         }
     }
 
@@ -328,6 +352,15 @@ impl Node {
 impl Admission for Node {
     fn may_lead(&self, node: u64) -> bool {
         self.peer_disks.lock().may_lead(node)
+    }
+
+    fn leads_last(&self, node: u64) -> bool {
+        self.peer_disks.lock().leads_last(node)
+    }
+
+    fn reluctance(&self) -> u32 {
+        let is_unfit = self.disk.health() >= DiskHealth::Slow || self.disk.space_level() > SpaceLevel::Ok;
+        if is_unfit { 2 } else { self.last_resort.is_some().into() }
     }
 
     fn admit(&self, urgent: bool, bytes: usize) -> Result<(), Refusal> {

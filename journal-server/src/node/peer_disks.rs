@@ -25,6 +25,8 @@ pub struct DiskReport {
     pub level: u32,
     /// The registered checkpoints that the member holds completely.
     pub checkpoints_held: Vec<u64>,
+    /// Whether the member leads only as a last resort.
+    pub leads_last: bool,
 }
 
 #[derive(Debug, Default)]
@@ -120,6 +122,19 @@ impl PeerDisks {
         self.disk(node).is_some_and(|disk| disk < DiskHealth::Slow)
     }
 
+    pub fn leads_last(&self, node: u64) -> bool {
+        self.reports.get(&node).is_some_and(|report| report.leads_last)
+    }
+
+    /// The other voters that do not lead only as a last resort.
+    pub fn willing(&self) -> BTreeSet<u64> {
+        self.voters.iter().copied().filter(|node| !self.leads_last(*node)).collect()
+    }
+
+    pub fn has_other_voters(&self) -> bool {
+        !self.voters.is_empty()
+    }
+
     /// Whether `node` can take over from this node when this node's disk is short of space.
     pub fn has_space_to_lead(&self, node: u64) -> bool {
         self.space_level(node) == Some(SpaceLevel::Ok) && self.may_lead(node)
@@ -176,7 +191,14 @@ mod tests {
             let at = Instant::now() - ago;
             others.on_report(
                 node,
-                DiskReport { at, space_level, disk, level: node as u32, checkpoints_held: Vec::new() },
+                DiskReport {
+                    at,
+                    space_level,
+                    disk,
+                    level: node as u32,
+                    checkpoints_held: Vec::new(),
+                    leads_last: false,
+                },
             );
         }
         others
@@ -276,8 +298,14 @@ mod tests {
             for (node, holds) in (2..).zip(&reports) {
                 let checkpoints_held = if *holds == Some(true) { vec![3, CHECKPOINT] } else { vec![3] };
                 let at = Instant::now() - if holds.is_some() { Duration::ZERO } else { SILENCE };
-                let report =
-                    DiskReport { at, space_level: SpaceLevel::Ok, disk: DiskHealth::Ok, level: 1, checkpoints_held };
+                let report = DiskReport {
+                    at,
+                    space_level: SpaceLevel::Ok,
+                    disk: DiskHealth::Ok,
+                    level: 1,
+                    checkpoints_held,
+                    leads_last: false,
+                };
                 others.on_report(node, report);
             }
             let waits_for = others.lack_checkpoint(CHECKPOINT, SpaceLevel::Ok);
@@ -304,7 +332,10 @@ mod tests {
                 [(2, SpaceLevel::Ok, checkpoints_held), (3, space_level, vec![])]
             {
                 let (at, disk) = (Instant::now(), DiskHealth::Ok);
-                others.on_report(node, DiskReport { at, space_level, disk, level: 1, checkpoints_held });
+                others.on_report(
+                    node,
+                    DiskReport { at, space_level, disk, level: 1, checkpoints_held, leads_last: false },
+                );
             }
             let waits_for = others.lack_checkpoint(CHECKPOINT, own);
             assert_eq!(waits_for, missing.into_iter().collect(), "{own}, {space_level}, {is_held}");

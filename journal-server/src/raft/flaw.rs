@@ -1,7 +1,10 @@
-//! Bugs that the simulation plants in the rules of `notices.rs` and `terms.rs`, to prove that it would find them. No
-//! program that is released calls [`Flaw::plant`].
+//! Bugs that the simulation plants in the rules of `notices.rs`, `terms.rs` and `suspicion.rs`, to prove that it would
+//! find them. No program that is released calls [`Flaw::plant`] or [`suspect_at_random`].
 
 use std::cell::Cell;
+use std::time::Duration;
+
+use super::runtime::next_seed;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Flaw {
@@ -15,10 +18,25 @@ pub enum Flaw {
     EarlierTerm,
     /// A reader's mark is compared by its position alone.
     ReadersUncompared,
+    /// A poll needs no majority.
+    MinorityElects,
 }
 
 thread_local! {
     static PLANTED: Cell<Option<Flaw>> = const { Cell::new(None) };
+    static SUSPECTS_IN: Cell<u64> = const { Cell::new(0) };
+}
+
+/// Makes the followers on this thread suspect their leader without a reason, at one in `checks` of their checks. 0 turns
+/// that off. This is no bug: no guarantee may depend on a suspicion.
+pub fn suspect_at_random(checks: u64) {
+    SUSPECTS_IN.set(checks);
+}
+
+/// How long a wrong suspicion lasts, if one begins now.
+pub(super) fn wrong_suspicion() -> Option<Duration> {
+    let checks = SUSPECTS_IN.get();
+    (checks > 0 && next_seed().is_multiple_of(checks)).then(|| Duration::from_millis(next_seed() % 1000))
 }
 
 impl Flaw {

@@ -27,6 +27,8 @@ pub(super) struct LeaderContact {
     /// committed.
     timeout: Duration,
     last: Mutex<Option<LastContact>>,
+    /// The term whose leader this node suspects (`suspicion.rs`), and the time after which a request ends that.
+    suspected: Mutex<Option<(u64, Instant)>>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -46,7 +48,7 @@ struct LastContact {
 
 impl LeaderContact {
     pub fn new(timeout: Duration) -> LeaderContact {
-        LeaderContact { timeout, last: Mutex::default() }
+        LeaderContact { timeout, last: Mutex::default(), suspected: Mutex::default() }
     }
 
     /// Records a request from a leader.
@@ -76,6 +78,21 @@ impl LeaderContact {
             // because this node does not know how much it has missed.
             _ => LastContact { since: now, at: now, term, tail, due: tail, next: (tail, now) },
         });
+    }
+
+    /// The term and the time of the last request.
+    pub fn heard(&self) -> Option<(u64, Instant)> {
+        self.last.lock().map(|last| (last.term, last.at))
+    }
+
+    /// Suspects the leader of `term`, until a request arrives after `since`.
+    pub fn suspect(&self, term: u64, since: Instant) {
+        *self.suspected.lock() = Some((term, since));
+    }
+
+    pub fn suspected_term(&self) -> Option<u64> {
+        let ((term, since), (heard_term, heard_at)) = (*self.suspected.lock()).zip(self.heard())?;
+        (heard_term == term && heard_at <= since).then_some(term)
     }
 
     /// Why this follower is out of date, given its `term` and its committed `tail`. `None` if it is up to date.

@@ -27,6 +27,7 @@ pub mod reading;
 mod responder;
 mod runtime;
 mod state_machine;
+mod suspicion;
 pub mod terms;
 mod traps;
 mod types;
@@ -34,7 +35,7 @@ mod types;
 pub use crate::raft::quarantine::QuarantinedNodes;
 pub use acknowledged::Acknowledged;
 #[doc(hidden)]
-pub use flaw::Flaw;
+pub use flaw::{Flaw, suspect_at_random};
 pub use ingress::ReplicationAdmission;
 pub use peers::{Dial, MESSAGE_BYTES_MAX, Peer, Peers, SenderIdentity};
 pub use runtime::seed_thread;
@@ -114,6 +115,7 @@ pub struct Replica {
     readers: Arc<()>,
     /// The longest election timeout. A leader waits this long for each answer that confirms its leadership.
     election_timeout: Duration,
+    heartbeat: Duration,
 }
 
 /// The answer to a tail check.
@@ -212,6 +214,7 @@ impl Replica {
             notices,
             readers: Arc::default(),
             election_timeout,
+            heartbeat: Duration::from_millis(timing.heartbeat_ms),
         })
     }
 

@@ -12,7 +12,8 @@ use parking_lot::Mutex;
 use proto::NodeId;
 use proto::peer::peer_client::PeerClient;
 use proto::peer::{ControlReply, ControlRequest, control_reply, control_request};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::forks::Forks;
@@ -51,6 +52,25 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 /// together with the message's other fields.
 pub const MESSAGE_BYTES_MAX: usize = (16 << 20) + (64 << 10);
 
+/// How long a slow answer is remembered.
+const SLOW_ANSWER_WINDOW: Duration = Duration::from_secs(60);
+
+/// The slowest recent answer of any peer to a call that needs no disk: when it came, and how long it took.
+#[derive(Default)]
+struct SlowestAnswer(Mutex<Option<(Instant, Duration)>>);
+
+impl SlowestAnswer {
+    fn get(&self) -> Duration {
+        self.0.lock().filter(|(at, _)| at.elapsed() < SLOW_ANSWER_WINDOW).map_or(Duration::ZERO, |(_, took)| took)
+    }
+
+    fn note(&self, took: Duration) {
+        if took >= self.get() {
+            *self.0.lock() = Some((Instant::now(), took));
+        }
+    }
+}
+
 /// All peers of this node, by id. If a peer's address changes, the peer gets new connections.
 pub struct Peers {
     dial: Arc<dyn Dial>,
@@ -58,6 +78,8 @@ pub struct Peers {
     peers: Mutex<BTreeMap<u64, Arc<Peer>>>,
     quarantined: Arc<QuarantinedNodes>,
     forks: Arc<Forks>,
+    slowest: Arc<SlowestAnswer>,
+    broken: watch::Sender<()>,
 }
 
 pub struct Peer {
@@ -85,7 +107,23 @@ impl Peers {
             peers: Mutex::new(BTreeMap::new()),
             quarantined: Arc::new(QuarantinedNodes::new(sender_identity.node.0)),
             forks: Arc::default(),
+            slowest: Arc::default(),
+            broken: watch::Sender::default(),
         }
+    }
+
+    /// How long the slowest answer of the last minute took, which shows how busy the machines are.
+    pub(super) fn slowest_answer(&self) -> Duration {
+        self.slowest.get()
+    }
+
+    /// Reports that a control stream from some peer has ended, as it does at once when that peer's process ends.
+    pub fn on_broken(&self) {
+        self.broken.send_replace(());
+    }
+
+    pub(super) fn watch_broken(&self) -> watch::Receiver<()> {
+        self.broken.subscribe()
     }
 
     /// The quarantined nodes, which take no part in elections. This node may be among them.
@@ -109,7 +147,8 @@ impl Peers {
         let (channel, handshake) = (self.dial.channel(address), self.sender_identity.to(node));
         let control_stream = || {
             let (control, calls) = mpsc::channel(CONTROL_QUEUE);
-            self.dial.spawn(Box::pin(ControlTask { channel: channel.clone(), handshake, calls }.run()));
+            let task = ControlTask { channel: channel.clone(), handshake, calls, slowest: self.slowest.clone() };
+            self.dial.spawn(Box::pin(task.run()));
             control
         };
         let peer = Arc::new(Peer {
@@ -183,6 +222,7 @@ struct ControlTask {
     channel: Channel,
     handshake: Handshake,
     calls: mpsc::Receiver<ControlCall>,
+    slowest: Arc<SlowestAnswer>,
 }
 
 impl ControlTask {
@@ -224,11 +264,17 @@ impl ControlTask {
             Ok(Err(status)) => return Err(format!("{}: {}", status.code(), status.message())),
             Err(_) => return Err("the control stream cannot be opened in time".to_owned()),
         };
+        // One call at a time is timed, even if its caller gives up. The time for opening the stream does not count,
+        // because a peer that is starting says nothing about the load.
+        let mut timed: Option<(u64, Instant)> = None;
         loop {
             tokio::select! {
                 biased;
                 reply = replies.next() => match reply {
                     Some(Ok(ControlReply { number, kind: Some(kind) })) => {
+                        if let Some((_, sent)) = timed.take_if(|(timed, _)| *timed == number) {
+                            self.slowest.note(sent.elapsed());
+                        }
                         if let Some(reply) = waiting.remove(&number) {
                             answer(reply, Ok(kind));
                         }
@@ -242,6 +288,9 @@ impl ControlTask {
                     number += 1;
                     waiting.retain(|_, reply| !reply.is_closed());
                     waiting.insert(number, call.reply);
+                    if matches!(call.kind, control_request::Kind::Health(_) | control_request::Kind::Poll(_)) {
+                        timed.get_or_insert((number, Instant::now()));
+                    }
                     let request = ControlRequest { number, kind: Some(call.kind) };
                     if out.try_send(request).is_err() {
                         return Err("the control stream is stuck".to_owned());

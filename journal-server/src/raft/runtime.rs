@@ -42,7 +42,7 @@ pub(super) fn nonce() -> u64 {
 }
 
 /// One step of SplitMix64: advances the thread's seed and returns a pseudo-random number.
-fn next_seed() -> u64 {
+pub(super) fn next_seed() -> u64 {
     let seed = SEED.get().unwrap_or_else(rand::random).wrapping_add(0x9e37_79b9_7f4a_7c15);
     SEED.set(Some(seed));
     let z = (seed ^ (seed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

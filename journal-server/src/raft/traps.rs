@@ -123,6 +123,13 @@
 //!   - If the successor has not taken over after a heartbeat interval, the leader asks the other voters to take over
 //!     (`journal/mod.rs`).
 //!   - Test: `another_voter_takes_over_from_a_silent_successor`.
+//! - A follower begins an election only after the leader's lease and an election timeout, even if the leader is dead.
+//!   - The followers poll each other, and one of them transfers the leadership to itself (`raft/suspicion.rs`).
+//!   - Test: `followers_replace_a_leader_that_is_gone_at_once`.
+//! - `handle_transfer_leader` turns the lease off until the vote changes, and heartbeats do not turn it on again. If
+//!   every follower that suspects its leader made that call, two unrelated hiccups would leave the leader unprotected.
+//!   - Only the candidate makes the call, after the poll, and its vote changes at once (`raft/suspicion.rs`).
+//!   - Test: `no_minority_deposes_a_leader`.
 //! - A leadership transfer fails if the chosen successor is a learner.
 //!   - A leader that is being removed transfers its leadership to a voter that stays (`node/membership.rs`).
 //!   - Test: `a_learner_is_not_asked_to_lead`.
