@@ -9,7 +9,7 @@ use local_cluster::check::history::Outcome;
 use local_cluster::check::traffic::OpenLoop;
 use tokio::time::{Instant, sleep};
 
-use super::failover::verify;
+use super::transfer::verify;
 use super::{Comparison, Figure, Plan, Table, print_step};
 use local_cluster::{Cluster, Options, SlowDiskLibrary};
 

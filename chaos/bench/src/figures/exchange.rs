@@ -88,7 +88,7 @@ async fn measure_case(plan: &Plan, case: &Case, table: &mut Table) -> anyhow::Re
 
     let figures = [
         ("", "until its successor votes", "s", case.target_s, seconds),
-        // The target is that of `failover_gap`.
+        // The target allows for an election by Raft's timers.
         ("_wait", "longest wait of a put", "s", 3.0, wait.as_secs_f64()),
         ("_lost", "acknowledged puts that are lost", "", 0.0, lost as f64),
     ];

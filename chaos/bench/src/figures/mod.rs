@@ -8,7 +8,6 @@ mod adapters;
 mod disks;
 mod document;
 mod exchange;
-mod failover;
 mod idle;
 mod large;
 mod members;
@@ -17,6 +16,7 @@ mod restart;
 mod samples;
 mod table;
 mod throughput;
+mod transfer;
 
 use plan::print_step;
 use samples::{list, median, range, worst};
@@ -36,9 +36,9 @@ pub async fn measure(plan: &Plan) -> Table {
         let result = restart::measure(plan, &mut table).await;
         table.record_part("restart", result);
     }
-    if plan.wants(&failover::NAMES) {
-        let result = failover::measure(plan, &mut table).await;
-        table.record_part("failover", result);
+    if plan.wants(&transfer::NAMES) {
+        let result = transfer::measure(plan, &mut table).await;
+        table.record_part("transfer", result);
     }
     exchange::measure(plan, &mut table).await;
     if plan.wants(&disks::NAMES) {

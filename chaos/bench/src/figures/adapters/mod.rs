@@ -5,6 +5,7 @@ mod checkpoints;
 mod cold_start;
 mod compaction;
 mod ephemeral;
+mod failover;
 mod flood;
 mod lists;
 mod loads;
@@ -56,6 +57,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) {
         let result = memory::measure(plan, table).await;
         table.record_part("memory", result);
     }
+    failover::measure(plan, table).await;
     zones::measure(plan, table).await;
     if plan.wants(&flood::NAMES) {
         let result = flood::measure(plan, table).await;

@@ -1,5 +1,4 @@
-//! How long appends are interrupted when a leader is killed, and when leadership is transferred. The load is an open
-//! loop of 1,000 appends per second.
+//! How long appends are interrupted when leadership is transferred. The load is an open loop of 1,000 appends per second.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,33 +11,16 @@ use tokio::time::{Instant, sleep};
 use super::{Comparison, Figure, Plan, Table, print_step, range, worst};
 use local_cluster::{Cluster, Options};
 
-pub const NAMES: [&str; 3] = ["failover_gap", "transfer_gap", "transfer_failures"];
+pub const NAMES: [&str; 2] = ["transfer_gap", "transfer_failures"];
 
 const RATE: u64 = 1_000;
-/// How long the load continues after a leader is killed.
-const AFTER_KILL: Duration = Duration::from_secs(5);
 /// How long the load continues after a leadership transfer.
 const AFTER_TRANSFER: Duration = Duration::from_millis(1_500);
 
 pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
-    let dir = plan.fresh("failover")?;
+    let dir = plan.fresh("transfer")?;
     let cluster = Cluster::start(Options { dir: Some(dir.path().to_owned()), ..Options::default() }).await?;
     let journal = Arc::new(cluster.journal("figures").await?);
-
-    print_step(format!("{} leaders killed at {RATE} appends per second", plan.kills));
-    let mut gaps = Vec::new();
-    for _ in 0..plan.kills {
-        gaps.push(kill(&cluster, &journal).await?.as_secs_f64());
-    }
-    table.push(Figure {
-        name: NAMES[0].into(),
-        what: "leader killed: longest gap between answers, worst".into(),
-        unit: "s",
-        comparison: Comparison::Below,
-        target: 3.0,
-        value: Some(worst(&gaps)),
-        note: range(&gaps, 2),
-    });
 
     print_step(format!("{} planned transfers at {RATE} appends per second", plan.kills));
     let mut gaps = Vec::new();
@@ -49,7 +31,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         failures += failed;
     }
     table.push(Figure {
-        name: NAMES[1].into(),
+        name: NAMES[0].into(),
         what: "leader moved on purpose: longest gap between answers, worst".into(),
         unit: "ms",
         comparison: Comparison::Below,
@@ -58,7 +40,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         note: range(&gaps, 0),
     });
     table.push(Figure {
-        name: NAMES[2].into(),
+        name: NAMES[1].into(),
         what: "leader moved on purpose: rejected or unknown appends, in total".into(),
         unit: "",
         comparison: Comparison::AtMost,
@@ -67,22 +49,6 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         note: format!("{} transfers", plan.kills),
     });
     Ok(())
-}
-
-async fn kill(cluster: &Cluster, journal: &Arc<RemoteJournal>) -> anyhow::Result<Duration> {
-    let leader = cluster.leader_of(journal.id()).await?;
-    let traffic = OpenLoop::start(journal.clone(), RATE, 256);
-    sleep(Duration::from_secs(1)).await;
-    let killed = Instant::now();
-    cluster.node(leader).kill9();
-    sleep(AFTER_KILL).await;
-    let history = traffic.stop().await;
-    verify(journal, &history).await?;
-    cluster.node(leader).start()?;
-    cluster.wait_ready().await?;
-    // Give the restarted node time to catch up, because the next round kills another leader and needs this node's vote.
-    sleep(Duration::from_secs(1)).await;
-    Ok(history.longest_gap(killed, killed + AFTER_KILL))
 }
 
 async fn transfer(cluster: &Cluster, journal: &Arc<RemoteJournal>) -> anyhow::Result<(Duration, usize)> {
