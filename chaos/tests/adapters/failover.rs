@@ -57,8 +57,7 @@ async fn a_crash_fails_only_writes_in_flight_an_upgrade_fails_none() {
         metric_value(first, "adapter_standby_adapters").await == 1
     })
     .await;
-    // In a drain, a serializable read can still go back (ADR 13), so this load has none.
-    let Some(steady) = SteadyLoad::begin(&deployment, Duration::from_secs(24), &["--linearizable"]) else { return };
+    let Some(steady) = SteadyLoad::begin(&deployment, Duration::from_secs(24), &[]) else { return };
     sleep(Duration::from_secs(2)).await;
     first.kill_child("child").unwrap();
     sleep(Duration::from_secs(2)).await;

@@ -128,6 +128,7 @@ struct Inner {
     store: Store,
     revision: AtomicI64,
     applied: AtomicU64,
+    shown: AtomicU64,
     /// A copy of the state's compact revision, so that most calls need no lock.
     compact_revision: AtomicI64,
     logical_bytes: AtomicU64,
@@ -159,6 +160,7 @@ impl View {
             store,
             revision: AtomicI64::new(published.revision),
             applied: AtomicU64::new(published.applied.0),
+            shown: AtomicU64::new(0),
             compact_revision: AtomicI64::new(published.compact_revision),
             logical_bytes: AtomicU64::new(published.logical_bytes),
             written_bytes: AtomicU64::new(published.written_bytes),
@@ -181,6 +183,7 @@ impl View {
         let Published { revision, applied, .. } = published;
         assert!(revision >= self.revision(), "the revision must not go back: {revision} after {}", self.revision());
         assert!(applied >= self.applied(), "the position must not go back: {applied} after {}", self.applied());
+        self.0.shown.store(applied.0, Ordering::Release);
         self.0.logical_bytes.store(published.logical_bytes, Ordering::Relaxed);
         self.0.written_bytes.store(published.written_bytes, Ordering::Release);
         self.0.learners.store(published.learners, Ordering::Release);
@@ -209,6 +212,12 @@ impl View {
     /// The next position to apply.
     pub fn applied(&self) -> Position {
         Position(self.0.applied.load(Ordering::Acquire))
+    }
+
+    /// No reader has seen an entry at or above this position. It differs from [`View::applied`] during a publication,
+    /// in which a reader can see the new revision before the new applied position.
+    pub fn shown(&self) -> Position {
+        Position(self.0.shown.load(Ordering::Acquire)).max(self.applied())
     }
 
     pub fn compact_revision(&self) -> Revision {

@@ -38,18 +38,18 @@ pub struct Credentials {
     pub address: Option<Arc<str>>,
     /// The memory of the connection, which gets the rank of the first user that is identified on it.
     pub charges: Option<Charges>,
-    /// The client has connected to another adapter's address, and this adapter serves it as a standby adapter.
-    pub is_forwarded: bool,
+    /// Set if the client has connected to another adapter's address, and this adapter serves it as a standby adapter.
+    pub forwarded: Option<crate::failover::tunnel::Seen>,
 }
 
 impl Credentials {
     /// Combines the headers of a call with the credentials of its connection.
     pub fn new(headers: &HeaderMap, connection: Credentials) -> Credentials {
         let token = TOKEN_HEADERS.iter().find_map(|name| headers.get(*name)).map(|value| token_of(value.as_bytes()));
-        let Credentials { common_name, address, charges, is_forwarded, .. } = connection;
+        let Credentials { common_name, address, charges, forwarded, .. } = connection;
         let is_gateway = headers.contains_key(GATEWAY_HEADER);
         let common_name = if is_gateway { CommonName::default() } else { common_name };
-        Credentials { token, common_name, address, charges, is_forwarded }
+        Credentials { token, common_name, address, charges, forwarded }
     }
 
     pub fn of<T>(request: &tonic::Request<T>) -> Credentials {

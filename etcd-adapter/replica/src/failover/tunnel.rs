@@ -10,16 +10,18 @@
 //!    uses TLS, and the name in the client's verified certificate. The standby adapter sends no response until it has
 //!    applied the journal up to that position, so that the client never reads an older state than it has already seen.
 //!    The standby adapter trusts these claims only if the supervisor has proved its identity.
-//! 3. From then on, the client's bytes are sent in length-prefixed pieces. When its own adapter can serve again, the
-//!    supervisor recalls the client by sending a piece of length zero. The standby adapter then lets the client's calls
-//!    finish and closes the connection, so that the client reconnects. Responses come back in pieces, too, each with
-//!    the position that the standby adapter has applied. The supervisor records that position as served before it
-//!    passes the piece to the client. So after another failover, the next adapter also catches up to everything that
-//!    the client has seen.
+//! 3. From then on, the client's bytes are sent in length-prefixed pieces. Each piece carries the served position
+//!    again ([`Seen`]), because an adapter that drains still answers on the client's old connection.
+//! 4. Responses come back in pieces, too, each with the position that the standby adapter has applied. The supervisor
+//!    records that position as served before it passes the piece to the client. So after another failover, the next
+//!    adapter also catches up to everything that the client has seen.
+//! 5. When its own adapter can serve again, the supervisor recalls the client by sending a piece of length zero. The
+//!    standby adapter then lets the client's calls finish and closes the connection, so that the client reconnects.
 
 use std::io;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -37,8 +39,8 @@ use crate::process::drain::{Drain, SPREAD};
 pub const GREETING: [u8; 8] = *b"etcd-fw1";
 /// Maximum length of a piece, in bytes.
 const PIECE_BYTES: usize = 32 << 10;
-/// Size of the header of a response piece, in bytes: the length and the applied position.
-const ANSWER_HEAD_BYTES: usize = 12;
+/// Size of the header of a piece, in bytes: the length and a position.
+const HEAD_BYTES: usize = 12;
 /// The longest name of a client, in bytes. X.509 allows 64 characters.
 const NAME_BYTES_MAX: usize = 1024;
 /// The bit in the length of a client's name that says that the client uses TLS.
@@ -124,14 +126,14 @@ impl Tunnel {
         let _ = self.0.read_u8().await;
     }
 
-    /// Forwards a client until either side closes. The standby adapter first catches up to the position `served`.
+    /// Forwards a client until either side closes. `served` returns the served position of the moment.
     /// Before each response piece goes to the client, `advance` is called with the standby adapter's applied position,
     /// so that the caller can record it. When `recall` is cancelled, the client is recalled, and has `RECALL_MAX` to
     /// finish its calls.
     pub async fn forward(
         self,
         client: Client,
-        served: Position,
+        served: impl Fn() -> Position,
         advance: impl Fn(Position) -> io::Result<()>,
         recall: &CancellationToken,
     ) -> io::Result<()> {
@@ -140,9 +142,9 @@ impl Tunnel {
         let mut requests = pin!(async {
             let name = client.name.as_deref().filter(|name| name.len() <= NAME_BYTES_MAX).unwrap_or_default();
             let length = name.len() as u16 | if client.has_tls { HAS_TLS } else { 0 };
-            let head = [&served.0.to_be_bytes()[..], &length.to_be_bytes(), name.as_bytes()].concat();
+            let head = [&served().0.to_be_bytes()[..], &length.to_be_bytes(), name.as_bytes()].concat();
             to_standby.write_all(&head).await?;
-            let mut piece = vec![0; 4 + PIECE_BYTES];
+            let mut piece = vec![0; HEAD_BYTES + PIECE_BYTES];
             let mut recalled = false;
             loop {
                 let length = tokio::select! {
@@ -151,13 +153,15 @@ impl Tunnel {
                         recalled = true;
                         0
                     }
-                    read = from_client.read(&mut piece[4..]) => match read? {
+                    read = from_client.read(&mut piece[HEAD_BYTES..]) => match read? {
                         0 => return to_standby.shutdown().await,
                         length => length,
                     },
                 };
                 piece[..4].copy_from_slice(&(length as u32).to_be_bytes());
-                to_standby.write_all(&piece[..4 + length]).await?;
+                // Read after the request has arrived, so it covers every answer that the client had before it asked.
+                piece[4..HEAD_BYTES].copy_from_slice(&served().0.to_be_bytes());
+                to_standby.write_all(&piece[..HEAD_BYTES + length]).await?;
                 to_standby.flush().await?;
             }
         });
@@ -196,11 +200,25 @@ pub struct Client {
     pub has_tls: bool,
 }
 
+/// The position up to which a forwarded client may have seen the journal when it sent its latest request. Cheap to
+/// clone.
+#[derive(Debug, Clone, Default)]
+pub struct Seen(Arc<AtomicU64>);
+
+impl Seen {
+    pub fn is_above(&self, applied: Position) -> bool {
+        self.0.load(Ordering::Acquire) > applied.0
+    }
+}
+
 /// The adapter that serves forwarded clients.
 pub trait Host {
     /// Whether this adapter serves these clients now.
     fn answer(&self, request: TunnelRequest) -> Answer;
+    /// Reads show at least the entries below this position.
     fn applied(&self) -> Position;
+    /// Reads have shown at most the entries below this position.
+    fn shown(&self) -> Position;
 }
 
 /// Accepts a tunnel. Returns the client's connection once a client has connected and `host` has caught up to that
@@ -257,7 +275,8 @@ pub async fn receive<I: AsyncRead + AsyncWrite + Unpin, H: Host>(
         drain,
         name,
         has_tls,
-        length: [0; 4],
+        seen: Seen::default(),
+        head: [0; HEAD_BYTES],
         known: 0,
         left: 0,
         unsent: Vec::new(),
@@ -274,9 +293,10 @@ pub struct ForwardedConnection<I, H> {
     pub name: Option<Arc<str>>,
     /// Whether the client uses TLS, according to the supervisor.
     pub has_tls: bool,
-    /// The length prefix of the next piece.
-    length: [u8; 4],
-    /// Bytes of `length` that have arrived.
+    pub seen: Seen,
+    /// The header of the next piece.
+    head: [u8; HEAD_BYTES],
+    /// Bytes of `head` that have arrived.
     known: usize,
     /// Bytes of the present piece that have not arrived yet.
     left: usize,
@@ -290,15 +310,17 @@ impl<I: AsyncRead + Unpin, H: Unpin> AsyncRead for ForwardedConnection<I, H> {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         while this.left == 0 {
-            let mut length = ReadBuf::new(&mut this.length[this.known..]);
-            ready!(Pin::new(&mut this.io).poll_read(context, &mut length))?;
-            match length.filled().len() {
+            let mut head = ReadBuf::new(&mut this.head[this.known..]);
+            ready!(Pin::new(&mut this.io).poll_read(context, &mut head))?;
+            match head.filled().len() {
                 0 => return Poll::Ready(Ok(())),
                 read => this.known += read,
             }
-            if this.known == this.length.len() {
+            if this.known == HEAD_BYTES {
                 this.known = 0;
-                this.left = u32::from_be_bytes(this.length) as usize;
+                let [a, b, c, d, served @ ..] = this.head;
+                this.left = u32::from_be_bytes([a, b, c, d]) as usize;
+                this.seen.0.fetch_max(u64::from_be_bytes(served), Ordering::AcqRel);
                 if this.left == 0 {
                     this.drain.begin();
                 }
@@ -332,11 +354,11 @@ impl<I: AsyncRead + AsyncWrite + Unpin, H: Host + Unpin> AsyncWrite for Forwarde
         let this = self.get_mut();
         ready!(this.poll_rest(context))?;
         let length = bytes.len().min(PIECE_BYTES);
-        // The response was built from the current state or an older one, so the current applied position covers
-        // everything that it shows the client.
-        let applied = this.host.applied().0;
+        // The response was built from the current state or an older one, so this position covers everything that it
+        // shows the client.
+        let applied = this.host.shown().0;
         this.unsent.clear();
-        this.unsent.reserve(ANSWER_HEAD_BYTES + length);
+        this.unsent.reserve(HEAD_BYTES + length);
         this.unsent.extend_from_slice(&(length as u32).to_be_bytes());
         this.unsent.extend_from_slice(&applied.to_be_bytes());
         this.unsent.extend_from_slice(&bytes[..length]);
@@ -362,8 +384,6 @@ impl<I: AsyncRead + AsyncWrite + Unpin, H: Host + Unpin> AsyncWrite for Forwarde
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicU64, Ordering};
-
     use tokio::io::duplex;
 
     use super::*;
@@ -401,6 +421,10 @@ mod tests {
         fn applied(&self) -> Position {
             Position(self.0.load(Ordering::Relaxed))
         }
+
+        fn shown(&self) -> Position {
+            self.applied()
+        }
     }
 
     #[tokio::test]
@@ -412,7 +436,7 @@ mod tests {
         let recalled = recall.clone();
         let supervisor = tokio::spawn(async move {
             let tunnel = Tunnel::open(Box::new(near), REQUEST).await.unwrap();
-            tunnel.forward(client(ours), Position(5), ignore, &recalled).await
+            tunnel.forward(client(ours), || Position(5), ignore, &recalled).await
         });
         let mut served = receive(far, At::new(5), drain.clone()).await.unwrap();
         assert_eq!((served.name.as_deref(), served.has_tls), (Some("one"), true));
@@ -446,7 +470,7 @@ mod tests {
             let tunnel = Tunnel::open(Box::new(near), REQUEST).await.unwrap();
             let recall = CancellationToken::new();
             recall.cancel();
-            tunnel.forward(client(ours), Position(1), ignore, &recall).await
+            tunnel.forward(client(ours), || Position(1), ignore, &recall).await
         });
         let drain = Drain::within(&CancellationToken::new());
         let mut served = receive(far, At::new(5), drain.clone()).await.unwrap();
@@ -462,13 +486,31 @@ mod tests {
         let (_client, ours) = duplex(1000);
         tokio::spawn(async move {
             let tunnel = Tunnel::open(Box::new(near), REQUEST).await.unwrap();
-            tunnel.forward(client(ours), Position(9), ignore, &CancellationToken::new()).await
+            tunnel.forward(client(ours), || Position(9), ignore, &CancellationToken::new()).await
         });
         let host = At::new(5);
         let mut receiving = pin!(receive(far, host.clone(), Drain::default()));
         assert!(timeout(Duration::from_secs(1), &mut receiving).await.is_err());
         host.0.store(9, Ordering::Relaxed);
         assert!(receiving.await.is_ok());
+    }
+
+    /// The client's own adapter drains, and answers a last call after the client has been forwarded.
+    #[tokio::test]
+    async fn a_request_names_what_its_client_has_seen_meanwhile() {
+        let ((near, far), (mut user, ours), own) = (duplex(1000), duplex(1000), At::new(5));
+        let draining = own.clone();
+        tokio::spawn(async move {
+            let tunnel = Tunnel::open(Box::new(near), REQUEST).await.unwrap();
+            tunnel.forward(client(ours), || draining.applied(), ignore, &CancellationToken::new()).await
+        });
+        let mut standby = receive(far, At::new(5), Drain::default()).await.unwrap();
+        for (position, is_behind) in [(5, false), (6, true)] {
+            own.0.store(position, Ordering::Relaxed);
+            user.write_u8(1).await.unwrap();
+            standby.read_u8().await.unwrap();
+            assert_eq!(standby.seen.is_above(Position(5)), is_behind);
+        }
     }
 
     /// A client is forwarded to a second adapter and then to a third, while its own adapter stays down.
@@ -485,7 +527,7 @@ mod tests {
             tokio::spawn(async move {
                 let tunnel = Tunnel::open(Box::new(near), REQUEST).await.unwrap();
                 let advance = |position| elsewhere.lock().advance(position);
-                tunnel.forward(client(ours), served, advance, &CancellationToken::new()).await
+                tunnel.forward(client(ours), || served, advance, &CancellationToken::new()).await
             });
             (user, receive(far, host.clone(), Drain::default()))
         };

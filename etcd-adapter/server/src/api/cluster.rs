@@ -74,7 +74,7 @@ impl ClusterService {
     /// because scripts take that id for the one of the member that they asked.
     fn header(&self, client: &Credentials) -> Option<ResponseHeader> {
         let header = self.0.header(0);
-        Some(ResponseHeader { member_id: if client.is_forwarded { 0 } else { header.member_id }, ..header })
+        Some(ResponseHeader { member_id: if client.forwarded.is_some() { 0 } else { header.member_id }, ..header })
     }
 
     /// Refuses a peer URL that the members' nodes could not connect to. This member's settings stand for those of all.

@@ -78,7 +78,7 @@ impl Shared {
         let serializable = request.serializable;
         let range = convert::range(request);
         command::validate_range(&range).map_err(status_of_invalid)?;
-        self.before_read(serializable).await?;
+        self.before_read(client, serializable).await?;
         let caller = self.may_read(client, &range).await?;
         let mut attempt = self.attempt(self.memory.answers.claim(), status::TOO_MANY_REQUESTS);
         let response = loop {
@@ -100,8 +100,12 @@ impl Shared {
 
     /// Waits until this adapter has the state that a read must show. A serializable read may show an older state, but
     /// none older than the clients have seen during a failover.
-    async fn before_read(&self, serializable: bool) -> Result<(), Status> {
-        if serializable && !self.replica.is_behind_its_clients() { Ok(()) } else { self.confirm().await }
+    async fn before_read(&self, client: &Credentials, serializable: bool) -> Result<(), Status> {
+        let is_behind = || match &client.forwarded {
+            Some(seen) => seen.is_above(self.replica.view.applied()),
+            None => self.replica.is_behind_its_clients(),
+        };
+        if serializable && !is_behind() { Ok(()) } else { self.confirm().await }
     }
 
     async fn may_read(&self, client: &Credentials, range: &command::Range) -> Result<Caller, Status> {
@@ -192,7 +196,7 @@ impl Shared {
         txn: &Txn,
         serializable: bool,
     ) -> Result<BuiltResponse<TxnResponse>, Status> {
-        self.before_read(serializable).await?;
+        self.before_read(client, serializable).await?;
         let caller = self.permitted(client, |state, caller| state.check_txn(caller, txn)).await?;
         let mut attempt = self.attempt(self.memory.answers.claim(), status::TOO_MANY_REQUESTS);
         let response = loop {
@@ -339,7 +343,7 @@ impl Kv for KvService {
         if range.has_filters() {
             return Err(status::STREAM_REVISION_FILTERS.into());
         }
-        shared.before_read(serializable).await?;
+        shared.before_read(&client, serializable).await?;
         let caller = shared.may_read(&client, &range).await?;
         let (sender, pieces) = mpsc::channel(2);
         let sending = Arc::<Sending>::default();

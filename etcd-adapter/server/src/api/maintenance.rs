@@ -41,7 +41,7 @@ impl MaintenanceService {
     /// serves. The alarm is not in the replicated state, and refuses no call.
     fn vote_alarm(&self, client: &Credentials) -> Option<AlarmMember> {
         let replica = &self.0.replica;
-        let member_id = if client.is_forwarded {
+        let member_id = if client.forwarded.is_some() {
             // The member's id is unknown here. With 0, etcd's client would repeat `alarm disarm` without end.
             replica.has_node().then_some(u64::MAX)?
         } else {

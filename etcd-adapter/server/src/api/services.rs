@@ -251,7 +251,7 @@ const OF_ONE_MEMBER: [&str; 5] = [
 /// Refuses the methods of [`OF_ONE_MEMBER`] to a forwarded client, because it would take this adapter's answer for that
 /// of the member that it asked. For example, an operator would remove the wrong member.
 fn check_forwarded<B>(request: &Request<B>) -> Result<(), Status> {
-    let is_forwarded = request.extensions().get::<Credentials>().is_some_and(|client| client.is_forwarded);
+    let is_forwarded = request.extensions().get::<Credentials>().is_some_and(|client| client.forwarded.is_some());
     if is_forwarded && OF_ONE_MEMBER.contains(&request.uri().path()) { Err(status::failed_over()) } else { Ok(()) }
 }
 

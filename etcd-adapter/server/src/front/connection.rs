@@ -152,7 +152,7 @@ impl Front {
                 // Trust them only if that end has presented a certificate, because otherwise any program could connect
                 // to the peer listener and claim any name.
                 let common_name = CommonName(io.name.clone().filter(|_| is_proven));
-                let client = Credentials { common_name, is_forwarded: true, ..client };
+                let client = Credentials { common_name, forwarded: Some(io.seen.clone()), ..client };
                 let has_tls = io.has_tls && is_proven;
                 self.serve_http(Box::new(io) as Box<dyn Io>, client, has_tls, drain).await;
             }

@@ -88,6 +88,10 @@ impl Host for StandbyService {
     fn applied(&self) -> Position {
         self.shared.replica.view.applied()
     }
+
+    fn shown(&self) -> Position {
+        self.shared.replica.view.shown()
+    }
 }
 
 /// Answers the health checks and scrapes that arrive through a tunnel. Their sender is asking about the adapter that

@@ -49,7 +49,7 @@ where
         Err(status) => return responses::error(&status),
     };
     let drain = request.extensions().get::<Drain>().cloned().unwrap_or_default();
-    let Credentials { address, charges, is_forwarded, .. } =
+    let Credentials { address, charges, forwarded, .. } =
         request.extensions().get::<Credentials>().cloned().unwrap_or_default();
     let charge = Charge::of(request.extensions());
     let length = request.headers().get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
@@ -62,6 +62,6 @@ where
     // The call gets the connection's drain and the client's address, but not the common name from the client's
     // certificate. As in etcd, a certificate does not authenticate gateway requests.
     call.extensions_mut().insert(drain);
-    call.extensions_mut().insert(Credentials { address, charges, is_forwarded, ..Credentials::default() });
+    call.extensions_mut().insert(Credentials { address, charges, forwarded, ..Credentials::default() });
     responses::translate(method, services.call(call).await).await
 }

@@ -122,7 +122,10 @@ impl Failover {
         let tls = self.tls.clone().filter(|_| url.tls);
         let (io, security) = admitted(stream, tls, url.is_shared_in(&self.urls)).await?;
         let client = Client { io, name: CommonName::of(security.certificate.as_ref()).0, has_tls: security.has_tls };
-        let (journal, served_position) = served::read(&self.data_dir).ok_or(io::ErrorKind::NotFound)?;
+        let (journal, at_first) = served::read(&self.data_dir).ok_or(io::ErrorKind::NotFound)?;
+        // A position of another journal means nothing to this standby adapter.
+        let served_position =
+            || served::read(&self.data_dir).filter(|(now, _)| *now == journal).map_or(at_first, |(_, served)| served);
         tunnel.forward(client, served_position, |position| self.record_served(journal, position), recall).await
     }
 

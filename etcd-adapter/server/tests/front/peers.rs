@@ -14,7 +14,8 @@ use etcd_server::adapter::Adapter;
 use journal_client::MemoryJournal;
 use openssl::ssl::SslVersion;
 use proto::etcd::auth_client::AuthClient;
-use proto::etcd::{AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest};
+use proto::etcd::kv_client::KvClient;
+use proto::etcd::{AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, PutRequest};
 
 use crate::certificates::{CA, Certified, Kind, USUAL, flags, handshake};
 use crate::faulty_journal::FaultyJournal;
@@ -25,6 +26,7 @@ const BOTH: Kind = Kind { usages: &["clientAuth", "serverAuth"], ..USUAL };
 
 struct Member {
     adapter: Adapter,
+    journal: FaultyJournal,
     dir: tempfile::TempDir,
 }
 
@@ -37,8 +39,9 @@ impl Member {
         let args = words(usual).into_iter().chain(flags(dir.path()));
         let args = args.map(|arg| arg.replace("DIR/", &format!("{}/", dir.path().display())));
         let config = Config::load(args, BTreeMap::new()).unwrap();
-        let adapter = Adapter::start_on(config, Some(Arc::new(FaultyJournal::wrap(journal)))).await.unwrap();
-        Member { adapter, dir }
+        let journal = FaultyJournal::wrap(journal);
+        let adapter = Adapter::start_on(config, Some(Arc::new(journal.clone()))).await.unwrap();
+        Member { adapter, journal, dir }
     }
 
     fn connect(&self) -> Option<UnixStream> {
@@ -115,7 +118,7 @@ async fn the_host_of_a_forwarded_request_without_tls_is_checked() {
     let status = |had_tls: bool| {
         let mut tunnel = standby.tunnel(Some(&BOTH.make("peer", Some(&ca)))).unwrap();
         let request = b"GET /version HTTP/1.1\r\nHost: other.example\r\n\r\n";
-        let head = [&[0; 8][..], &[u8::from(had_tls) << 7, 0], &(request.len() as u32).to_be_bytes()].concat();
+        let head = [&[0; 8][..], &[u8::from(had_tls) << 7, 0], &(request.len() as u32).to_be_bytes(), &[0; 8]].concat();
         tunnel.write_all(&[&head[..], &request[..]].concat()).unwrap();
         let mut answer = [0; 24];
         tunnel.read_exact(&mut answer).unwrap();
@@ -123,6 +126,29 @@ async fn the_host_of_a_forwarded_request_without_tls_is_checked() {
     };
     assert_eq!(status(false), "HTTP/1.1 421");
     assert_eq!(status(true), "HTTP/1.1 200");
+}
+
+/// The client is forwarded at position 0. Then its own adapter, which drains, answers a last write.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_forwarded_serializable_read_shows_the_last_answer() {
+    let journal = MemoryJournal::new("peers");
+    let own = Member::start(&journal, |_| words("--name=own")).await;
+    let standby = Member::start(&journal, |_| words("--listen-peer-urls=unix://DIR/peer")).await;
+    let mut tunnel = standby.plain_tunnel().unwrap();
+    tunnel.write_all(&[0; 10]).unwrap();
+    standby.journal.silence_tails();
+    let mut kv = KvClient::connect(format!("http://{}", own.adapter.addresses[0])).await.unwrap();
+    kv.put(PutRequest { key: "a".into(), ..Default::default() }).await.unwrap();
+
+    let body = r#"{"key":"YQ==","serializable":true}"#;
+    let headers = format!("Host: localhost\r\nConnection: close\r\nContent-Length: {}", body.len());
+    let request = format!("POST /v3/kv/range HTTP/1.1\r\n{headers}\r\n\r\n{body}");
+    let served = own.adapter.shared.replica.view.applied().0.to_be_bytes();
+    tunnel.write_all(&[&(request.len() as u32).to_be_bytes()[..], &served, request.as_bytes()].concat()).unwrap();
+    let mut answer = Vec::new();
+    tunnel.read_to_end(&mut answer).unwrap();
+    let answer = String::from_utf8_lossy(&answer);
+    assert!(answer.contains(r#""count":"1""#), "{answer}");
 }
 
 #[tokio::test]
