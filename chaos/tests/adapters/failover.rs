@@ -88,15 +88,23 @@ async fn without_a_standby_clients_wait_for_the_restart() {
 async fn a_frozen_adapter_is_killed_and_its_clients_fail_over() {
     let deployment = Deployment::separate(2).start().await.unwrap();
     let first = &deployment[0];
-    let Some(steady) = SteadyLoad::begin(&deployment, Duration::from_secs(20), &[]) else { return };
-    sleep(Duration::from_secs(2)).await;
+    let Some(steady) = SteadyLoad::begin(&deployment, Duration::from_secs(12), &[]) else { return };
     let child = first.child("child").expect("the adapter process is running");
+    // A supervisor that was paused, with its child or alone, has heard nothing for longer than a frozen child gets.
+    let supervisor = first.pid().expect("the supervisor is running");
+    for paused in [format!("-{supervisor}"), supervisor.to_string()] {
+        assert!(Command::new("kill").args(["-STOP", "--", &paused]).status().unwrap().success());
+        sleep(Duration::from_secs(2)).await;
+        first.send(Signal::Continue);
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(first.child("child"), Some(child), "{}", first.log_end());
+    }
     assert!(Command::new("kill").args(["-STOP", &child.to_string()]).status().unwrap().success());
     let report = steady.end().await;
     assert!(report["failed_writes"].as_u64().unwrap() <= WRITERS, "{report}");
     assert_ne!(first.child("child"), Some(child));
     let log = first.log_text();
-    assert!(log.contains("the adapter is killed: it reports nothing any more"), "{log}");
+    assert!(log.contains("the adapter is killed: it is frozen, and a standby adapter is ready"), "{log}");
     deployment.stop().await.unwrap();
 }
 

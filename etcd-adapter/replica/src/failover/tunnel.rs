@@ -5,7 +5,7 @@
 //! served. The protocol:
 //!
 //! 1. The supervisor names the journal, and the standby adapter answers whether it serves clients of that journal
-//!    now.
+//!    now. If it does, it adds its applied position.
 //! 2. Once a client has connected, the supervisor sends the served position of its own adapter, whether the client
 //!    uses TLS, and the name in the client's verified certificate. The standby adapter sends no response until it has
 //!    applied the journal up to that position, so that the client never reads an older state than it has already seen.
@@ -101,7 +101,11 @@ impl Answer {
 }
 
 /// The supervisor's end of a tunnel that has no client yet.
-pub struct Tunnel(Box<dyn Io>);
+pub struct Tunnel {
+    io: Box<dyn Io>,
+    /// The standby adapter's applied position when it answered.
+    pub applied: Position,
+}
 
 impl Tunnel {
     /// Opens a tunnel, if the adapter at the other end serves these clients now.
@@ -110,20 +114,21 @@ impl Tunnel {
             let greeting = [GREETING, request.journal.to_be_bytes(), request.adapter.to_be_bytes()].concat();
             io.write_all(&greeting).await?;
             io.flush().await?;
-            io.read_u8().await
+            match Answer::of(io.read_u8().await?) {
+                Some(Answer::Ready) => io.read_u64().await,
+                Some(refused) => Err(io::Error::other(refused)),
+                None => Err(io::Error::new(io::ErrorKind::InvalidData, "not an adapter's peer port")),
+            }
         };
-        match Answer::of(timeout(ANSWER_MAX, answered).await.map_err(|_| io::ErrorKind::TimedOut)??) {
-            Some(Answer::Ready) => Ok(Tunnel(io)),
-            Some(refused) => Err(io::Error::other(refused)),
-            None => Err(io::Error::new(io::ErrorKind::InvalidData, "not an adapter's peer port")),
-        }
+        let applied = timeout(ANSWER_MAX, answered).await.map_err(|_| io::ErrorKind::TimedOut)??;
+        Ok(Tunnel { io, applied: Position(applied) })
     }
 
     /// Returns when the other end has closed the tunnel.
     pub async fn lost(&mut self) {
         // The other end sends data only in response to a client, and this tunnel has no client yet. So this read
         // returns only when the connection closes.
-        let _ = self.0.read_u8().await;
+        let _ = self.io.read_u8().await;
     }
 
     /// Forwards a client until either side closes. `served` returns the served position of the moment.
@@ -138,7 +143,7 @@ impl Tunnel {
         recall: &CancellationToken,
     ) -> io::Result<()> {
         let (mut from_client, mut to_client) = split(client.io);
-        let (from_standby, mut to_standby) = split(self.0);
+        let (from_standby, mut to_standby) = split(self.io);
         let mut requests = pin!(async {
             let name = client.name.as_deref().filter(|name| name.len() <= NAME_BYTES_MAX).unwrap_or_default();
             let length = name.len() as u16 | if client.has_tls { HAS_TLS } else { 0 };
@@ -240,11 +245,12 @@ pub async fn receive<I: AsyncRead + AsyncWrite + Unpin, H: Host>(
     }
     let answer = host.answer(request);
     io.write_u8(answer as u8).await?;
-    io.flush().await?;
     if answer != Answer::Ready {
         io.shutdown().await?;
         return Err(io::Error::other(answer));
     }
+    io.write_u64(host.applied().0).await?;
+    io.flush().await?;
     // The client may connect at any time later, so there is no timeout.
     let served_position = tokio::select! {
         biased;
@@ -486,6 +492,7 @@ mod tests {
         let (_client, ours) = duplex(1000);
         tokio::spawn(async move {
             let tunnel = Tunnel::open(Box::new(near), REQUEST).await.unwrap();
+            assert_eq!(tunnel.applied, Position(5));
             tunnel.forward(client(ours), || Position(9), ignore, &CancellationToken::new()).await
         });
         let host = At::new(5);

@@ -1,5 +1,5 @@
 //! The adapter process. It inherits the listening sockets from its supervisor, accepts clients when the supervisor
-//! orders it to, and reports its status at least every second.
+//! orders it to, and reports its status five times a second.
 //!
 //! The link to the supervisor has its own thread, so that reports are sent even while the rest of the process is busy.
 
@@ -27,8 +27,9 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-/// Interval between checks for a change in readiness. A change is reported at once.
-const READINESS_CHECK_EVERY: Duration = Duration::from_millis(200);
+/// Longest interval between two reports. It is well below the half second after which the supervisor counts this
+/// process as silent.
+const REPORT_EVERY: Duration = Duration::from_millis(200);
 /// Capacity of the queue of pending orders. It can be small, because the supervisor waits until one order has been
 /// executed before it sends the next. Only the order to stop may come earlier.
 const ORDERS_MAX: usize = 4;
@@ -114,11 +115,11 @@ fn start_link(stream: UnixStream, status: Arc<Status>) -> io::Result<mpsc::Recei
 
 async fn run_link(stream: UnixStream, status: Arc<Status>, orders: mpsc::Sender<Order>) -> io::Result<()> {
     let mut link: Link<Order> = Link::new(stream)?;
-    let mut ticks = interval(READINESS_CHECK_EVERY);
+    let mut ticks = interval(REPORT_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut last_check, mut was_ready) = (Instant::now(), None);
+    let mut last_check = Instant::now();
     loop {
-        let has_changed = tokio::select! {
+        tokio::select! {
             biased;
             order = link.receive() => {
                 match order? {
@@ -129,22 +130,19 @@ async fn run_link(stream: UnixStream, status: Arc<Status>, orders: mpsc::Sender<
                 }
                 continue;
             }
-            () = status.changed.notified() => true,
-            _ = ticks.tick() => false,
-        };
+            () = status.changed.notified() => {}
+            _ = ticks.tick() => {}
+        }
         let is_due = last_check.elapsed() >= liveness::EVERY;
         let stuck = if is_due { status.liveness.find_stuck() } else { None };
         let report = status.report(stuck);
         if is_due {
             last_check = Instant::now();
         }
-        if has_changed || is_due || was_ready != Some(report.ready) {
-            was_ready = Some(report.ready);
-            match link.send(&report) {
-                // The supervisor is not reading. Drop this report, because a later one replaces it.
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                result => result?,
-            }
+        match link.send(&report) {
+            // The supervisor is not reading. Drop this report, because a later one replaces it.
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            result => result?,
         }
     }
 }

@@ -47,7 +47,7 @@ pub enum Order {
     Notes(String),
 }
 
-/// The status of the adapter process, sent at least every second.
+/// The status of the adapter process, sent five times a second.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, PartialEq, Eq)]
 #[serde(default)]
 pub struct Report {

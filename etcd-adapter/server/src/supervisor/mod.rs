@@ -9,8 +9,8 @@
 //! queues, with one exception: an adapter process that is merely cut off from the journal then keeps its clients, and
 //! serves the requests that work without the journal. `policy` makes these decisions.
 //!
-//! The adapter process is killed only if it makes no progress: a thread is stuck, or apply is stuck although entries
-//! are waiting. It is not killed for a journal outage or for an entry that takes long
+//! The adapter process is killed only if it makes no progress: it is silent, a thread is stuck, or apply is stuck
+//! although entries are waiting. It is not killed for a journal outage or for an entry that takes long
 //! ([`liveness`](etcd_replica::process::liveness)).
 
 pub(crate) mod failover;
@@ -46,7 +46,7 @@ use crate::supervisor::process::AdapterProcess;
 use journal_service::service_manager::{STARTING_EVERY, ServiceManager};
 use policy::{Restarts, Step, SupervisionPolicy};
 
-/// Time between two checks of the adapter process.
+/// Time between two checks of a silent adapter process, and between two messages with the supervisor's statistics.
 const CHECK_EVERY: Duration = Duration::from_millis(500);
 /// How long the adapter process may take to stop before it is killed. This is longer than the time that the process
 /// gives its calls in progress to finish.
@@ -204,12 +204,14 @@ enum Next {
 
 impl Supervisor {
     async fn run(mut self, mut signals: Signals) -> anyhow::Result<()> {
+        let mut policy = SupervisionPolicy::begin(Instant::now());
         loop {
             self.forward();
             let began = Instant::now();
+            policy = policy.next(began);
             self.children += 1;
             let next = match AdapterProcess::start(&self.launch, &self.listeners) {
-                Ok(mut child) => self.supervise(&mut child, &mut signals).await?,
+                Ok(mut child) => self.supervise(&mut child, &mut policy, &mut signals).await?,
                 Err(error) => Next::After(anyhow::Error::new(error).context("it cannot be started")),
             };
             let why = match next {
@@ -265,11 +267,16 @@ impl Supervisor {
     }
 
     /// Supervises one adapter process until it ends.
-    async fn supervise(&mut self, child: &mut AdapterProcess, signals: &mut Signals) -> anyhow::Result<Next> {
-        let mut checks = interval(CHECK_EVERY);
-        checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    async fn supervise(
+        &mut self,
+        child: &mut AdapterProcess,
+        policy: &mut SupervisionPolicy,
+        signals: &mut Signals,
+    ) -> anyhow::Result<Next> {
+        let (mut silence, mut stats) = (interval(CHECK_EVERY), interval(CHECK_EVERY));
+        silence.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        stats.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut starting = interval(STARTING_EVERY);
-        let mut policy = SupervisionPolicy::begin(Instant::now());
         loop {
             tokio::select! {
                 biased;
@@ -303,6 +310,7 @@ impl Supervisor {
                         }
                         self.log_long_entry(report.inside);
                         policy.receive(report, Instant::now());
+                        silence.reset();
                     }
                     // The link is closed: the adapter process has ended, or is about to.
                     Err(_) => {
@@ -311,8 +319,10 @@ impl Supervisor {
                         return Ok(Next::After(AdapterExited(status).into()));
                     }
                 },
-                _ = checks.tick() => {
-                    policy.on_check();
+                _ = silence.tick() => {
+                    policy.on_silence(Instant::now(), child.has_run(), self.failover.standby_adapters.last_caught_up());
+                }
+                _ = stats.tick() => {
                     child.send(Order::Stats(self.stats()));
                     if let Some(member) = &self.member {
                         child.send(Order::Notes(member.notes.borrow().clone()));

@@ -54,6 +54,8 @@ pub struct StandbyAdapters {
 struct StandbyState {
     /// The time of the last probe, if the standby adapter answered "ready" to it.
     ready: Option<Instant>,
+    /// At that answer, it had applied everything that this adapter had.
+    has_caught_up: bool,
     failures: u32,
 }
 
@@ -106,6 +108,11 @@ impl StandbyAdapters {
     /// The time of the latest "ready" answer. Only standby adapters whose last probe succeeded count.
     pub fn last_ready(&self) -> Option<Instant> {
         self.known.lock().values().filter_map(|known| known.ready).max()
+    }
+
+    /// Like [`StandbyAdapters::last_ready`], for the standby adapters that had applied everything that this one had.
+    pub fn last_caught_up(&self) -> Option<Instant> {
+        self.known.lock().values().filter(|known| known.has_caught_up).filter_map(|known| known.ready).max()
     }
 
     /// Sets whether a standby adapter is needed now. While one is needed, all are probed more often.
@@ -161,11 +168,12 @@ impl StandbyAdapters {
         let mut known = self.known.lock();
         let state = known.get_mut(url)?;
         match &tunnel {
-            Ok(_) => {
+            Ok(tunnel) => {
                 if state.failures >= WARN_AFTER {
                     tracing::info!(url, "standby adapter available again");
                 }
-                *state = StandbyState { ready: Some(Instant::now()), failures: 0 };
+                let has_caught_up = served::read(&self.data_dir).is_some_and(|(_, served)| tunnel.applied >= served);
+                *state = StandbyState { ready: Some(Instant::now()), has_caught_up, failures: 0 };
             }
             Err(why) => {
                 state.ready = None;
@@ -242,6 +250,7 @@ mod tests {
             let (mut io, _) = admitted(listener.next().await, tls, false).await.unwrap();
             io.read_exact(&mut [0; 24]).await.unwrap();
             io.write_u8(Answer::Ready as u8).await.unwrap();
+            io.write_u64(1).await.unwrap();
             io.flush().await.unwrap();
             let _ = io.read_u8().await;
         }));

@@ -5,6 +5,16 @@
 //! A single "ready" answer may thus mean merely that another adapter recovered a moment earlier. So an adapter fails
 //! its clients over only if it stays unready while other adapters answer "ready" twice, some time apart. Otherwise all
 //! adapters would push their clients to each other.
+//!
+//! A frozen adapter process owns the connections that it has accepted, so its clients can fail over only once it is
+//! killed. A silent process is killed after ten seconds, and after one and a half if all of this holds:
+//!
+//! - It accepts clients, so that a kill helps them.
+//! - It neither uses a processor nor waits for one. So a busy machine, or long work on an entry, is no reason.
+//! - Meanwhile, a standby adapter has answered that it is ready and has applied at least as far. So the clients can be
+//!   served, and the writes that the store has not flushed yet are not the last copy. The standby adapter need not be
+//!   further, because a quiet journal has few new entries.
+//! - No process was killed in this way in the last ten minutes (a rate limit), in case the evidence misleads.
 
 use std::time::Duration;
 
@@ -18,6 +28,11 @@ use super::link::Report;
 /// counts checks instead of seconds because the whole machine may be paused. No reports arrive during such a pause, but
 /// no checks run either, so the pause does not count as silence.
 const SILENT_CHECKS_MAX: u32 = 20;
+/// Consecutive checks without a report, and without any work between them, after which the adapter process counts as
+/// frozen: a second and a half. Kubernetes' controllers exit if they cannot renew their lease for ten seconds.
+const FROZEN_CHECKS: u32 = 3;
+/// Minimum time between two kills of frozen processes. A process that freezes sooner is killed for its silence.
+const FROZEN_KILL_EVERY: Duration = Duration::from_secs(600);
 /// How long the adapter process may be unready before its clients are sent to a ready adapter. An adapter that stays
 /// unready ends the streams that require a leader, with the error "no leader". The wait is short enough that the
 /// clients leave before they get that error.
@@ -59,6 +74,12 @@ pub struct SupervisionPolicy {
     others_since: Option<Instant>,
     /// Number of checks since the last report.
     silent: u32,
+    /// The check since which the silent process has not run, and the number of checks since then, with that one.
+    still: Option<(Instant, u32)>,
+    /// The process is frozen, and a standby adapter can take its place.
+    is_replaceable: bool,
+    /// When a frozen process was last killed. It outlives the process.
+    killed_frozen: Option<Instant>,
     /// Number of `Accept` and `SendAway` orders sent so far.
     orders: u64,
     /// The adapter process had to send its clients away.
@@ -80,10 +101,18 @@ impl SupervisionPolicy {
             since: now,
             others_since: None,
             silent: 0,
+            still: None,
+            is_replaceable: false,
+            killed_frozen: None,
             orders: 0,
             sent_away: false,
             renewal: None,
         }
+    }
+
+    /// The policy for the next adapter process.
+    pub fn next(self, now: Instant) -> SupervisionPolicy {
+        SupervisionPolicy { killed_frozen: self.killed_frozen, ..SupervisionPolicy::begin(now) }
     }
 
     pub fn receive(&mut self, report: Report, now: Instant) {
@@ -91,12 +120,16 @@ impl SupervisionPolicy {
             self.since = now;
         }
         self.report = report;
-        self.silent = 0;
+        (self.silent, self.still, self.is_replaceable) = (0, None, false);
     }
 
-    /// To be called every half second, whether a report has arrived or not.
-    pub fn on_check(&mut self) {
+    /// A check, to be called after each half second without a report. `has_run` says whether the process has run since
+    /// the last check. `caught_up` is the time of the last "ready" answer from an adapter that had applied as far.
+    pub fn on_silence(&mut self, now: Instant, has_run: bool, caught_up: Option<Instant>) {
         self.silent += 1;
+        let (since, checks) = self.still.filter(|_| !has_run).map_or((now, 1), |(since, checks)| (since, checks + 1));
+        self.still = Some((since, checks));
+        self.is_replaceable = checks >= FROZEN_CHECKS && caught_up.is_some_and(|at| at > since);
     }
 
     /// Begins a planned restart.
@@ -106,13 +139,22 @@ impl SupervisionPolicy {
 
     /// Whether the next decision depends on which other adapters are ready.
     pub fn needs_others(&self) -> bool {
-        self.report.lacks_space || !self.report.ready || !self.report.accepts || self.renewal.is_some()
+        self.report.lacks_space
+            || !self.report.ready
+            || !self.report.accepts
+            || self.renewal.is_some()
+            || self.silent > 0
     }
 
     /// Decides the next step. `other` is the time of the last "ready" answer from another adapter.
     pub fn decide(&mut self, now: Instant, other: Option<Instant>) -> Step {
         if self.silent > SILENT_CHECKS_MAX {
             return Step::Kill("it reports nothing any more".into());
+        }
+        let may_kill = self.killed_frozen.is_none_or(|at| now.duration_since(at) >= FROZEN_KILL_EVERY);
+        if self.is_replaceable && self.report.accepts && may_kill {
+            self.killed_frozen = Some(now);
+            return Step::Kill("it is frozen, and a standby adapter is ready".into());
         }
         // Only `stuck` gets the process killed. An entry that merely takes long to apply (`report.inside`) does not,
         // because the next process would have to apply the same entry.
@@ -244,6 +286,22 @@ mod tests {
             }
             step
         }
+
+        /// The process is silent from `millis` on. For each check, `evidence` says whether the process has run, and
+        /// whether a standby adapter then answers that it has caught up. Returns the milliseconds until the kill.
+        fn silent_from(&mut self, millis: u64, evidence: impl Fn(u64) -> (bool, bool)) -> u64 {
+            let mut caught_up = Some(self.after(millis));
+            let kills = |silence: &u64| {
+                let (now, (has_run, answers)) = (self.after(millis + silence), evidence(*silence));
+                self.policy.on_silence(now, has_run, caught_up);
+                assert!(self.policy.needs_others());
+                if answers {
+                    caught_up = Some(now + Duration::from_millis(5));
+                }
+                matches!(self.policy.decide(now, caught_up), Step::Kill(_))
+            };
+            (500..60_000).step_by(500).find(kills).unwrap()
+        }
     }
 
     #[test]
@@ -368,15 +426,46 @@ mod tests {
     fn only_a_silent_or_stuck_adapter_process_is_killed() {
         let mut scene = Scene::serving();
         for second in 1..100 {
-            scene.policy.on_check();
             assert_eq!(scene.at(1000 * second, false), Step::Nothing, "the journal may be away for long");
         }
-        (0..SILENT_CHECKS_MAX).for_each(|_| scene.policy.on_check());
-        assert_eq!(scene.policy.decide(scene.after(100_000), None), Step::Nothing);
-        scene.policy.on_check();
-        assert!(matches!(scene.policy.decide(scene.after(101_000), None), Step::Kill(_)));
+        assert_eq!(scene.silent_from(100_000, |_| (false, false)), 10_500, "an earlier answer does not count");
         scene.report.stuck = Some("serve-1".into());
-        assert!(matches!(scene.at(102_000, true), Step::Kill(why) if why.ends_with("serve-1")));
+        assert!(matches!(scene.at(120_000, true), Step::Kill(why) if why.ends_with("serve-1")));
+    }
+
+    #[test]
+    fn only_a_frozen_process_with_a_standby_is_killed_early() {
+        let killed_after = |evidence: fn(u64) -> (bool, bool)| Scene::serving().silent_from(100, evidence);
+        assert_eq!(killed_after(|_| (false, true)), 1500);
+        assert_eq!(killed_after(|_| (true, true)), 10_500, "it is busy or starved");
+        assert_eq!(killed_after(|silence| (silence <= 3000, true)), 4000, "it freezes after long work");
+        assert_eq!(killed_after(|silence| (false, silence >= 3000)), 3500, "the standby adapter was behind");
+        assert_eq!(killed_after(|silence| (silence <= 3000, silence < 3000)), 10_500, "it may have applied more");
+        assert_eq!(Scene::begin().silent_from(0, |_| (false, true)), 10_500, "it has no clients");
+    }
+
+    /// The supervisor wakes before its child, and runs one check.
+    #[test]
+    fn a_pause_of_the_machine_is_no_silence() {
+        let mut scene = Scene::serving();
+        for hour in 1..10 {
+            let now = scene.after(hour * 3_600_000);
+            scene.policy.on_silence(now, false, Some(now));
+            assert_eq!(scene.policy.decide(now, Some(now)), Step::Nothing);
+            assert_eq!(scene.at(hour * 3_600_000 + 10, true), Step::Nothing);
+        }
+    }
+
+    #[test]
+    fn one_frozen_process_in_ten_minutes_is_killed_early() {
+        let mut scene = Scene::serving();
+        for (millis, killed_after) in [(1000, 1500), (60_000, 10_500), (580_000, 10_500), (602_000, 1500)] {
+            assert_eq!(scene.silent_from(millis, |_| (false, true)), killed_after, "at {millis}");
+            let now = scene.after(millis + killed_after);
+            (scene.policy, scene.report) = (scene.policy.next(now), Report::default());
+            assert_eq!(scene.at(millis + killed_after, true), Step::Accept);
+            assert_eq!(scene.at(millis + killed_after, true), Step::Nothing);
+        }
     }
 
     /// Killing the process would not help, because the next process would have to apply the same entry.
@@ -385,7 +474,6 @@ mod tests {
         let mut scene = Scene::serving();
         for second in 1..10_000 {
             scene.report.inside = Some(Inside { position: 7, keys: second, seconds: second });
-            scene.policy.on_check();
             assert_eq!(scene.at(1000 * second, true), Step::Nothing);
         }
     }

@@ -76,6 +76,8 @@ impl Launch {
 pub struct AdapterProcess {
     process: Process,
     pub link: Link<Report>,
+    /// The processor time of all its threads at the last call of `has_run`, in clock ticks.
+    ticks: u64,
 }
 
 impl AdapterProcess {
@@ -95,7 +97,7 @@ impl AdapterProcess {
         if let Some(file) = &launch.file {
             command.arg(format!("--config-file=/proc/self/fd/{}", file.as_raw_fd()));
         }
-        Ok(AdapterProcess { process: command.spawn()?, link: Link::new(ours)? })
+        Ok(AdapterProcess { process: command.spawn()?, link: Link::new(ours)?, ticks: 0 })
     }
 
     pub fn send(&mut self, order: Order) {
@@ -106,6 +108,14 @@ impl AdapterProcess {
         }
     }
 
+    /// Whether the process has used a processor since the last call, or waits for one. Such a process is busy or
+    /// starved, and not frozen. Also true if the kernel does not tell.
+    pub fn has_run(&mut self) -> bool {
+        let stat = self.process.id().and_then(|id| std::fs::read_to_string(format!("/proc/{id}/stat")).ok());
+        let Some((is_runnable, ticks)) = stat.as_deref().and_then(activity) else { return true };
+        std::mem::replace(&mut self.ticks, ticks) != ticks || is_runnable
+    }
+
     pub async fn ended(&mut self) -> io::Result<ExitStatus> {
         self.process.wait().await
     }
@@ -114,5 +124,53 @@ impl AdapterProcess {
     pub fn kill(&mut self) {
         // An error means that the process has ended by itself.
         let _ = self.process.start_kill();
+    }
+}
+
+/// Reads from a process's file `stat` whether its main thread is runnable, and its time in user and kernel mode.
+fn activity(stat: &str) -> Option<(bool, u64)> {
+    // The name of the process, in parentheses, may contain any character.
+    let fields: Vec<_> = stat.rsplit_once(')')?.1.split_whitespace().collect();
+    let ticks = |field: usize| fields.get(field)?.parse::<u64>().ok();
+    Some((*fields.first()? == "R", ticks(11)? + ticks(12)?))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use rustix::process::{Pid, Signal, kill_process};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_busy_process_has_run_and_a_stopped_one_has_not() {
+        let command = Box::new(|| {
+            let mut command = Command::new("sh");
+            command.args(["-c", "while :; do :; done"]);
+            command
+        });
+        let launch = Launch::of_member(MemberLaunch { command, queues: Vec::new() });
+        let mut child = AdapterProcess::start(&launch, &[]).unwrap();
+        let mut until = async |holds: fn(&mut AdapterProcess) -> bool| {
+            let held = async {
+                while !holds(&mut child) {
+                    tokio::time::sleep(Duration::from_millis(10)).await;
+                }
+            };
+            tokio::time::timeout(Duration::from_secs(60), held).await.unwrap();
+        };
+        until(|child| child.has_run() && child.ticks > 0).await;
+        until(|child| {
+            let id = Pid::from_raw(child.process.id().unwrap().try_into().unwrap()).unwrap();
+            kill_process(id, Signal::STOP).unwrap();
+            !child.has_run()
+        })
+        .await;
+    }
+
+    #[test]
+    fn a_starved_process_is_runnable() {
+        assert_eq!(activity("7 (a) b) R 1 7 7 0 -1 4194304 90 0 0 0 30 12 0 0 20 0 9"), Some((true, 42)));
     }
 }

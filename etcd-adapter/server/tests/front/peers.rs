@@ -59,7 +59,7 @@ impl Member {
             stream.write_all(&[*b"etcd-fw1", journal.to_be_bytes(), [1; 8]].concat()).ok()?;
             stream.read_exact(&mut answer).ok()?;
             if answer != [Answer::NotReady as u8] {
-                return (answer == [Answer::Ready as u8]).then_some(stream);
+                return (answer == [Answer::Ready as u8] && stream.read_exact(&mut [0; 8]).is_ok()).then_some(stream);
             }
             assert!(Instant::now() < deadline, "the adapter stays unready");
             std::thread::sleep(Duration::from_millis(10));
