@@ -65,6 +65,10 @@ async fn a_crash_fails_only_writes_in_flight_an_upgrade_fails_none() {
     let forwarded_before = metric_value(first, "adapter_clients_forwarded_total").await;
     // SIGHUP restarts the adapter process gracefully, as for an upgrade. Its clients fail over and then return.
     first.send(Signal::HangUp);
+    wait_until("it is not ready, because it will be restarted", async || {
+        first.page("/readyz").await.is_ok_and(|page| page.status == 503 && page.body.contains("failed: stopping"))
+    })
+    .await;
     wait_until("its clients are forwarded", async || metric_value(first, "adapter_clients_forwarded").await > 0).await;
     let report = steady.end().await;
     assert!(report["failed_writes"].as_u64().unwrap() <= WRITERS, "{report}");

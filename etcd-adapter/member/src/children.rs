@@ -281,9 +281,8 @@ impl Adapter {
         let launch = Launch::of_member(MemberLaunch { command, queues });
         let listeners = [&ports.clients[..], &ports.metrics[..], &ports.tunnels[..]].concat();
         let (is_ready, has_users) = (ports.adapter_serves.clone(), self.has_users.clone());
-        let (config, hooks) =
-            (plan.config(&self.settings), MemberHooks { notes: self.notes.clone(), is_ready, has_users });
-        let stop_member = self.stop_member.clone();
+        let (config, stop_member) = (plan.config(&self.settings), self.stop_member.clone());
+        let hooks = MemberHooks { notes: self.notes.clone(), is_ready, has_users, stopping: stop_member.clone() };
         self.handle.start(|stops| async move {
             let ended = supervisor::run_in_member(config, launch, listeners, stops, hooks).await;
             let has_served = ports.adapter_serves.send_replace(false);

@@ -27,7 +27,6 @@ impl Journey {
         let starts = "grep -c 'ready to serve client requests' /var/log/etcd-adapter.log";
         let before = host.run(starts).await.unwrap();
         host.run(&self.upgrade.block("An adapter", "systemctl reload")).await.unwrap();
-        // The old process is still ready while it drains its clients.
         host.until(&format!("[ $({starts}) -gt {} ]", before.trim())).await.unwrap();
         host.until(&metric("adapter_clients_forwarded_total [1-9]")).await.unwrap();
         self.wait_ready(2381).await;

@@ -23,6 +23,8 @@ pub struct SupervisorStats {
     pub forwarded: u64,
     /// Clients that have been forwarded since the supervisor started.
     pub forwarded_total: u64,
+    /// The supervisor is going to stop the adapter process, which still serves meanwhile.
+    pub is_stopping: bool,
 }
 
 /// The statistics that the supervisor sent last, and when they arrived.

@@ -156,6 +156,10 @@ impl HealthSource for Health {
                 if let Some(why) = self.refusal(shared) {
                     return Err(format!("{}: {why}", Trouble::CANNOT_CONTINUE));
                 }
+                // The next machine must not be restarted before this one has been.
+                if supervisor_stats::stats().is_some_and(|stats| stats.is_stopping) {
+                    return Err(format!("{}: this adapter is about to stop or to be restarted", Trouble::STOPPING));
+                }
                 let began = Instant::now();
                 let (trouble, why) = match timeout(Duration::from_secs(2), shared.replica.reads.confirm()).await {
                     Ok(Ok(())) => return Ok(()),

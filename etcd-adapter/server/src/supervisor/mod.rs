@@ -34,6 +34,7 @@ use proto::{Position, Trouble};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+use tokio_util::sync::CancellationToken;
 
 pub use crate::supervisor::process::{CHILD, Launch, MemberLaunch};
 pub use link::{Inside, Link, Order, Report, inherited, take};
@@ -83,6 +84,8 @@ pub struct MemberHooks {
     pub is_ready: watch::Sender<bool>,
     /// Whether authentication is enabled.
     pub has_users: watch::Sender<bool>,
+    /// Cancelled when the member begins to stop, which may be some time before its adapter does.
+    pub stopping: CancellationToken,
 }
 
 /// Like [`run`], for a member, which owns the listeners and handles the signals itself. A message on `stops` acts like
@@ -288,6 +291,7 @@ impl Supervisor {
                     SignalRequest::Renew => {
                         if self.reload() {
                             policy.renew(Instant::now());
+                            stats.reset_immediately();
                         }
                     }
                 },
@@ -323,7 +327,7 @@ impl Supervisor {
                     policy.on_silence(Instant::now(), child.has_run(), self.failover.standby_adapters.last_caught_up());
                 }
                 _ = stats.tick() => {
-                    child.send(Order::Stats(self.stats()));
+                    child.send(Order::Stats(self.stats(policy)));
                     if let Some(member) = &self.member {
                         child.send(Order::Notes(member.notes.borrow().clone()));
                     }
@@ -457,7 +461,7 @@ impl Supervisor {
         Ok(self.launch.keep(next.file.as_deref())?)
     }
 
-    fn stats(&self) -> SupervisorStats {
+    fn stats(&self, policy: &SupervisionPolicy) -> SupervisorStats {
         let (forwarded, forwarded_total) = self.failover.clients();
         SupervisorStats {
             children: self.children,
@@ -465,6 +469,7 @@ impl Supervisor {
             standby_adapters: if self.is_forked { 0 } else { self.failover.standby_adapters.count() as u64 },
             forwarded,
             forwarded_total,
+            is_stopping: policy.is_renewing() || self.member.as_ref().is_some_and(|it| it.stopping.is_cancelled()),
         }
     }
 

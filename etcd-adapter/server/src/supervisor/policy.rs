@@ -137,6 +137,10 @@ impl SupervisionPolicy {
         self.renewal.get_or_insert(Renewal { begun: now, left: None });
     }
 
+    pub fn is_renewing(&self) -> bool {
+        self.renewal.is_some()
+    }
+
     /// Whether the next decision depends on which other adapters are ready.
     pub fn needs_others(&self) -> bool {
         self.report.lacks_space
