@@ -2,8 +2,8 @@
 
 use std::process::Command;
 
-use local_cluster::Deployment;
 use local_cluster::members::Member;
+use local_cluster::{Deployment, Recorder, Signal, Workload};
 use proto::JournalId;
 use proto::etcd::AlarmRequest;
 use proto::etcd::maintenance_client::MaintenanceClient;
@@ -121,7 +121,44 @@ async fn the_node_of_a_frozen_supervisor_stops_leading() {
     let is_led =
         async || node_status(other).await.is_some_and(|it| it.groups.iter().all(|it| it.leader != node.node_id));
     other.wait_until("led by another node", is_led).await.unwrap();
-    frozen.send(local_cluster::Signal::Continue);
+    frozen.send(Signal::Continue);
     members.wait_ready().await.unwrap();
     writer.check(&members).await.unwrap();
+}
+
+#[tokio::test]
+async fn the_clients_of_a_frozen_adapter_fail_over() {
+    let members = Deployment::members(2).start().await.unwrap();
+    let (member, writer) = (&members[0], Recorder::start(&members[..1], Workload::default()));
+    let has_standby = async || member.page("/metrics").await.unwrap().body.contains("adapter_standby_adapters 1\n");
+    member.wait_until("knowing its standby adapter", has_standby).await.unwrap();
+    writer.wait_for_write(member).await.unwrap();
+    run("kill", &["-STOP", &member.child("child").unwrap().to_string()]);
+    member.wait_log("the adapter is killed: it is frozen").await.unwrap();
+    member.wait_ready().await.unwrap();
+    let written = writer.check(&members[..1]).await.unwrap();
+    println!("    {written}; the longest gap was {:.2?}", written.longest_pause());
+}
+
+/// The test holds up each step of the stop, by freezing the child that the member waits for.
+#[tokio::test]
+async fn a_stopping_member_keeps_no_client_waiting() {
+    let archive = tempfile::tempdir().unwrap();
+    let members = Deployment::members(1).variable("ETCD_ARCHIVE", archive.path().to_str().unwrap());
+    let members = members.start().await.unwrap();
+    let member = &members[0];
+    let [archiver, node] = ["archiver", "node"].map(|child| member.child(child).unwrap().to_string());
+    run("kill", &["-STOP", &archiver]);
+    member.send(Signal::Terminate);
+    let is_stopping = async || member.page("/readyz").await.is_ok_and(|page| page.body.contains("failed: stopping"));
+    member.wait_until("unready", is_stopping).await.unwrap();
+    member.client().put("while", "the archiver writes").await.unwrap();
+
+    run("kill", &["-STOP", &node]);
+    run("kill", &["-CONT", &archiver]);
+    let refuses = async || tokio::net::TcpStream::connect(member.endpoint()).await.is_err();
+    member.wait_until("refusing clients", refuses).await.unwrap();
+    run("kill", &["-CONT", &node]);
+    assert!(member.wait_end().await.unwrap().success());
+    assert!(member.log_text().contains("the node has stopped"), "{}", member.log_end());
 }

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use etcd_recovery::archive::copy::Copier;
+use etcd_recovery::archive::copy::{Copier, LAST_WRITE_MAX};
 use etcd_recovery::archive::store::Archive;
 use etcd_recovery::metrics::Metrics;
 use etcd_recovery::rehearsal::verify_repeatedly;
@@ -38,6 +38,8 @@ use super::switch::space;
 /// Bounds of the backoff between two starts. An archiver that ran for the upper bound counts as having started.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// How long the archiver may take to stop before it is killed.
+const STOP_MAX: Duration = LAST_WRITE_MAX.saturating_add(Duration::from_secs(2));
 /// Time between two trial restores, as by default in `archive run`.
 const VERIFY_EVERY: Duration = Duration::from_secs(24 * 3600);
 
@@ -100,7 +102,7 @@ async fn run_process(
     passed::send(&ours, &ports.to_node, PLAIN)?;
     passed::send(&ours, &ports.of_archiver, PLAIN)?;
     let process = command.arg("archiver").stdin(OwnedFd::from(theirs)).spawn()?;
-    wait_or_stop("archiver", process, stops).await
+    wait_or_stop("archiver", process, stops, STOP_MAX).await
 }
 
 pub fn open_archive(settings: &Settings) -> anyhow::Result<Archive> {

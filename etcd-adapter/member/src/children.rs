@@ -33,7 +33,7 @@ pub const ASSIGNMENT: &str = "MEMBER_CHILD";
 /// The signal that stops the node or the archiver.
 pub const STOP: Signal = Signal::USR1;
 
-/// How long the node or the archiver may take to stop before it is killed. This is longer than the node's own limit.
+/// How long the node may take to stop before it is killed. This is longer than the node's own limit.
 const STOP_MAX: Duration = Duration::from_secs(12);
 /// Bounds of the backoff between two starts of the node. A node that ran for the upper bound counts as having started.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
@@ -223,14 +223,16 @@ async fn run_node(
     stops: &mut mpsc::Receiver<()>,
 ) -> io::Result<Option<ExitStatus>> {
     command.arg("node").env("_RJEM_MALLOC_CONF", NODE_ALLOCATOR).stdin(Stdio::from(ports.of_node.try_clone()?));
-    wait_or_stop("node", command.spawn()?, stops).await
+    wait_or_stop("node", command.spawn()?, stops, STOP_MAX).await
 }
 
-/// Waits for the end of a process, or stops it on request. Returns `None` in that case.
+/// Waits for the end of a process, or stops it on request. Returns `None` in that case. A process that does not stop
+/// within `stop_max` is killed.
 pub async fn wait_or_stop(
     name: &str,
     mut process: Child,
     stops: &mut mpsc::Receiver<()>,
+    stop_max: Duration,
 ) -> io::Result<Option<ExitStatus>> {
     tokio::select! {
         biased;
@@ -241,8 +243,8 @@ pub async fn wait_or_stop(
         // An error means that the process has ended by itself.
         let _ = kill_process(id, STOP);
     }
-    if timeout(STOP_MAX, process.wait()).await.is_err() {
-        tracing::warn!("the {name} does not end within {STOP_MAX:?}, and is killed");
+    if timeout(stop_max, process.wait()).await.is_err() {
+        tracing::warn!("the {name} does not end within {stop_max:?}, and is killed");
         let _ = process.start_kill();
         // Do not wait for the process, because one that hangs in the kernel may never end.
         sleep(PAUSE_MIN).await;

@@ -119,8 +119,14 @@ async fn supervise(settings: Settings, name: &Path, manager: ServiceManager) -> 
     };
     let run = async {
         let ended = run_engines(&member).await;
-        // The adapter stops first, because it needs the journal to finish its calls and to hand over its leadership.
-        tokio::join!(member.adapter.stop(), member.archiver.stop());
+        // Clients are still served during the archiver's last write, because an object store may be slow.
+        member.archiver.stop().await;
+        // A gRPC client waits a second after a failed connection. If it is refused now, that backoff passes while this
+        // member restarts. If it waited in the accept queue, the backoff would begin only when this process exits.
+        member.ports.clients.iter().for_each(|listener| listener.refuse());
+        // The adapter stops before the node, because it needs the journal to finish its calls and to hand over its
+        // leadership.
+        member.adapter.stop().await;
         member.node.stop().await;
         ended
     };

@@ -43,6 +43,9 @@ const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(10);
 const FIRST_BYTES_BUFFER: usize = 24;
 /// Longest time for the TLS handshake of a connection.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long connections may send their last answers at a stop. It is short, because the journals are closed by then,
+/// and because every stop waits for all of it: the streams of other nodes never end.
+const LAST_ANSWERS_MAX: Duration = Duration::from_millis(100);
 /// Limit on the TLS handshakes under way. Each uses a file descriptor.
 pub const HANDSHAKES_MAX: usize = 4096;
 /// Limit on the connections of the metrics listener. It is below the limit of one client, so that none is refused.
@@ -111,8 +114,8 @@ impl Front {
                 }
             }
         }
-        // Send GOAWAY on every connection, and close long-lived streams after a second.
-        let _ = tokio::time::timeout(Duration::from_secs(1), graceful.shutdown()).await;
+        // Send GOAWAY on every connection, and then close the long-lived streams.
+        let _ = tokio::time::timeout(LAST_ANSWERS_MAX, graceful.shutdown()).await;
         close_connections.cancel();
     }
 

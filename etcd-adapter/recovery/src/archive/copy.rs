@@ -47,7 +47,7 @@ const DRAIN_MAX: Duration = Duration::from_secs(120);
 /// Number of parts, from the end of the archive, in which the copier looks for an undamaged run to compare.
 const PARTS_COMPARED: usize = 8;
 /// Time limit for the last write after a stop. It is below the 30 s after which Kubernetes kills a process.
-const LAST_WRITE_MAX: Duration = Duration::from_secs(20);
+pub const LAST_WRITE_MAX: Duration = Duration::from_secs(20);
 
 /// Finds the journal that has the name now. The argument is the journal that the archive holds, if it holds one.
 pub type Open = Arc<dyn Fn(Option<(Timeline, JournalId)>) -> BoxFuture<'static, Result<Found, Error>> + Send + Sync>;

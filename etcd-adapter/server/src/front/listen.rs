@@ -214,11 +214,21 @@ impl ClientListener {
         }
     }
 
+    /// Refuses TCP connections from now on, also those in the accept queue, and in all processes that share the socket.
+    pub fn refuse(&self) {
+        if let Socket::Tcp(listener) = &self.socket {
+            // After an error, clients wait until the socket is closed.
+            let _ = rustix::net::shutdown(listener, rustix::net::Shutdown::Read);
+        }
+    }
+
     /// Accepts the next connection. Logs and retries after errors.
     pub async fn next(&self) -> Stream {
         loop {
             match self.accept().await {
                 Ok(stream) => return stream,
+                // The socket no longer listens, see `refuse`.
+                Err(error) if error.kind() == io::ErrorKind::InvalidInput => std::future::pending().await,
                 Err(error) => {
                     tracing::warn!("cannot accept on {}: {error}", self.url.text);
                     tokio::time::sleep(PAUSE).await;
