@@ -9,6 +9,7 @@
 
 mod addresses;
 mod api;
+mod faults;
 mod lists;
 mod moved;
 mod one_server;
