@@ -65,6 +65,18 @@ impl Certificates {
 
     /// Sends an HTTP request without a body, and returns the body of the response.
     pub async fn send(&self, method: Method, address: &str, path: &str, token: Option<&str>) -> anyhow::Result<String> {
+        self.send_slow(Duration::ZERO, method, address, path, token).await
+    }
+
+    /// Like [`Certificates::send`], for a request on which the adapter may work for as long as `work`.
+    pub async fn send_slow(
+        &self,
+        work: Duration,
+        method: Method,
+        address: &str,
+        path: &str,
+        token: Option<&str>,
+    ) -> anyhow::Result<String> {
         let (bare, tls) = self.address(address)?;
         let asking = async {
             let stream = TcpStream::connect(bare).await?;
@@ -75,7 +87,7 @@ impl Certificates {
             let stream = TlsConnector::from(Arc::new(config)).connect(tls.server_name_of(host)?, stream).await?;
             exchange(stream, method, bare, path, token).await
         };
-        timeout(TIMEOUT, asking).await.context("no answer")?
+        timeout(TIMEOUT + work, asking).await.context("no answer")?
     }
 }
 

@@ -72,7 +72,7 @@ enum Command {
     Partitions(capacity::partitions::Args),
     /// List the tiers with the present use, change the tier, or check whether hardware holds one
     Tier(capacity::tier::Args),
-    /// Show the store's usage by key prefix, and the writes by client
+    /// Show what fills the store, which keys are written most, and what writes them
     Usage(usage::Args),
     /// Show each adapter's journal position and state hash; at equal positions, the hashes must be equal
     Hash(hash::Args),

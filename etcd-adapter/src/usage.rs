@@ -1,18 +1,19 @@
-//! `etcd-adapter usage`: shows what the store holds by key prefix, and which clients write.
+//! `etcd-adapter usage`: shows what the store holds by key prefix, which keys are written most, and what writes them.
 
-use std::time::Duration;
+use std::cmp::Reverse;
 
 use anyhow::Context;
-use serde::Deserialize;
-use tokio::time::sleep;
+use etcd_server::front::usage::{Client, Key, Part, SAMPLED, Totals, Usage, WALK_MAX};
+use http::Method;
 
 use crate::ask::each;
+use crate::capacity::needs::size;
 use crate::rescue::Access;
 
 #[derive(clap::Args)]
 #[command(after_help = "\
 Examples:
-  etcd-adapter usage                    # by kind of object
+  etcd-adapter usage                    # by kind of object, and the keys that are written most
   etcd-adapter usage /registry/pods/ --endpoints 10.0.0.11:2379")]
 pub struct Args {
     /// Key prefix; empty or ending in `/`
@@ -30,90 +31,77 @@ fn prefix(text: &str) -> Result<String, &'static str> {
     if is_plain { Ok(text.into()) } else { Err("use only letters, digits and `/._-:`") }
 }
 
-/// The page `/adapter/usage`.
-#[derive(Deserialize)]
-struct Usage {
-    parts: Vec<Part>,
-    clients: Vec<Client>,
-}
-
-/// The usage of all keys below one prefix.
-#[derive(Deserialize)]
-struct Part {
-    part: String,
-    keys: u64,
-    bytes: u64,
-    versions: u64,
-    /// `None` for prefixes of more than two path segments, because changes are counted only down to that depth.
-    changes: Option<u64>,
-}
-
-/// The write counts of one client.
-#[derive(Deserialize)]
-struct Client {
-    client: String,
-    writes: u64,
-    bytes: u64,
-}
-
-/// Interval between the two samples from which changes and writes per second are computed.
-const SAMPLED: Duration = Duration::from_secs(5);
-
-/// Prints the store's usage by key prefix and the writes by client, each sorted by bytes, largest first.
+/// Prints three tables: the parts below the prefix, the keys that are written most, and the clients.
 pub async fn run(Args { prefix, endpoints, access }: Args) -> anyhow::Result<()> {
-    let sample = async |address: &str, token: Option<&str>| -> anyhow::Result<Usage> {
-        let page = access.certificates.page(address, &format!("/adapter/usage?prefix={prefix}"), token).await?;
-        serde_json::from_str(&page).context("the adapter runs another release: use that release's etcd-adapter")
-    };
-    let samples = async |address: &str| {
+    let ask = async |address: &str| -> anyhow::Result<Usage> {
         let token = access.log_in(access.channel(address)?).await?;
         let token = token.as_ref().map(|token| token.to_str()).transpose()?;
-        let before = sample(address, token).await?;
-        sleep(SAMPLED).await;
-        Ok((before, sample(address, token).await?))
+        let path = format!("/adapter/usage?rates&prefix={prefix}");
+        let page = access.certificates.send_slow(SAMPLED + WALK_MAX, Method::GET, address, &path, token).await?;
+        serde_json::from_str(&page).context("the adapter runs another release: use that release's etcd-adapter")
     };
-    let print = |address: &str, (before, now): (Usage, Usage)| {
+    let print = |address: &str, usage: Usage| {
         if endpoints.len() > 1 {
             println!("\n{address}:");
         }
-        print_parts(before.parts, now.parts);
-        print_clients(&before.clients, now.clients);
+        print_parts(usage.parts, usage.rest, usage.outside_bytes);
+        print_keys(&usage.keys);
+        print_clients(usage.clients);
     };
-    each(&endpoints, samples, print).await
+    each(&endpoints, ask, print).await
 }
 
-/// The average rate per second over [`SAMPLED`]. It is 0 if `now` is below `before`, which happens if the adapter
-/// process restarted between the samples and so reset its counters.
-fn per_second(before: u64, now: u64) -> String {
-    format!("{:.1}", now.saturating_sub(before) as f64 / SAMPLED.as_secs_f64())
+fn per_second(count: u64) -> String {
+    format!("{:.1}", count as f64 / SAMPLED.as_secs_f64())
 }
 
-fn print_parts(mut before: Vec<Part>, mut now: Vec<Part>) {
-    now.sort_by_key(|part| std::cmp::Reverse(part.bytes));
-    for parts in [&mut before, &mut now] {
-        let sum = |value: fn(&Part) -> u64| parts.iter().map(value).sum::<u64>();
-        let (keys, bytes, versions) = (sum(|it| it.keys), sum(|it| it.bytes), sum(|it| it.versions));
-        let changes = parts.iter().map(|part| part.changes).sum();
-        parts.push(Part { part: "in all".into(), keys, bytes, versions, changes });
+fn print_parts(mut parts: Vec<Part>, rest: Totals, outside_bytes: u64) {
+    parts.sort_by_key(|part| Reverse(part.totals.bytes));
+    let named = |name: &str, totals| Part { prefix: name.into(), kind: String::new(), totals };
+    parts.extend((rest.versions > 0).then(|| named("(other keys)", rest)));
+    let sum = |value: fn(&Totals) -> u64| parts.iter().map(|part| value(&part.totals)).sum::<u64>();
+    let (bytes, newest_bytes, keys) = (sum(|it| it.bytes), sum(|it| it.newest_bytes), sum(|it| it.keys));
+    let all = Totals { bytes, newest_bytes, keys, versions: sum(|it| it.versions), changes: sum(|it| it.changes) };
+    parts.push(named("in all", all));
+    // The column of the kinds is left out if there are none.
+    let width = parts.iter().filter(|part| !part.kind.is_empty()).map(|part| part.kind.len().clamp(4, 40) + 2).max();
+    let kind = |kind: &str| width.map_or(String::new(), |width| format!("{:width$}", format!("{kind}  ")));
+    println!(
+        "{:>11} {:>11} {:>8} {:>9} {:>9}  {}PREFIX",
+        "BYTES",
+        "NEWEST",
+        "KEYS",
+        "VERSIONS",
+        "A SECOND",
+        kind("KIND")
+    );
+    for part in &parts {
+        let Totals { bytes, newest_bytes, keys, versions, changes } = part.totals;
+        let (rate, kind) = (per_second(changes), kind(&part.kind));
+        println!("{bytes:>11} {newest_bytes:>11} {keys:>8} {versions:>9} {rate:>9}  {kind}{}", part.prefix);
     }
-    println!("{:>12} {:>10} {:>10} {:>12} {:>10}  PART", "BYTES", "KEYS", "VERSIONS", "CHANGES", "A SECOND");
-    for Part { part, keys, bytes, versions, changes } in &now {
-        let earlier = before.iter().find(|earlier| earlier.part == *part).and_then(|earlier| earlier.changes);
-        let columns = changes.map(|changes| (changes.to_string(), per_second(earlier.unwrap_or(changes), changes)));
-        let (changes, rate) = columns.unwrap_or_else(|| ("-".into(), "-".into()));
-        let part = if part.is_empty() { "(other keys)" } else { part };
-        println!("{bytes:>12} {keys:>10} {versions:>10} {changes:>12} {rate:>10}  {part}");
-    }
-    println!("BYTES counts only the newest values. VERSIONS counts all versions that are not compacted.\n");
+    println!("BYTES counts all versions that are not compacted, as quotas do. NEWEST counts only the newest values.");
+    let (whole, outside) = (size(bytes + outside_bytes), size(outside_bytes));
+    println!("All partitions together have {whole}, including {outside} of leases and of keys outside this prefix.\n");
 }
 
-fn print_clients(before: &[Client], mut now: Vec<Client>) {
-    now.sort_by_key(|client| std::cmp::Reverse(client.bytes));
-    println!("{:>12} {:>12} {:>10}  CLIENT", "WRITTEN", "WRITES", "A SECOND");
-    for Client { client, writes, bytes } in &now {
-        let earlier = before.iter().find(|earlier| earlier.client == *client).map_or(0, |earlier| earlier.writes);
-        println!("{bytes:>12} {writes:>12} {:>10}  {client}", per_second(earlier, *writes));
+fn print_keys(keys: &[Key]) {
+    let width = keys.iter().filter_map(|key| key.manager.as_ref()).map(String::len).fold("MANAGER".len(), usize::max);
+    println!("{:>11} {:>9} {:>9} {:>9}  {:width$}  KEY", "BYTES", "VERSIONS", "PUTS", "A SECOND", "MANAGER");
+    for Key { key, puts, manager, totals: Totals { bytes, versions, changes, .. } } in keys {
+        let (puts, manager) =
+            (puts.map_or("deleted".into(), |puts| puts.to_string()), manager.as_deref().unwrap_or("-"));
+        println!("{bytes:>11} {versions:>9} {puts:>9} {:>9}  {manager:width$}  {key}", per_second(*changes));
+    }
+    println!("These are the keys with the most versions, and then the largest. PUTS counts since a key was created.\n");
+}
+
+fn print_clients(mut clients: Vec<Client>) {
+    clients.sort_by_key(|client| Reverse(client.bytes));
+    println!("{:>11} {:>9} {:>9}  CLIENT", "WRITTEN", "WRITES", "A SECOND");
+    for Client { client, bytes, writes, sampled_writes } in &clients {
+        println!("{bytes:>11} {writes:>9} {:>9}  {client}", per_second(*sampled_writes));
     }
     let seconds = SAMPLED.as_secs();
-    println!("Changes and writes are counted since this adapter process started. Rates are averages over {seconds} s.");
+    println!("Writes are counted since this adapter process started. All rates are averages over {seconds} s.");
 }

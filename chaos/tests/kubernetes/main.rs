@@ -21,3 +21,4 @@ mod separate_journal;
 mod support;
 mod switch;
 mod two_servers;
+mod usage;

@@ -8,6 +8,7 @@ use serde_json::json;
 
 use crate::api::{Api, DEFINITIONS, PODS, Store, is_full, pod, until, widgets};
 use crate::support::{Stack, adapters};
+use crate::usage::usage_names_the_culprit;
 
 fn plane() -> Option<ControlPlane> {
     let programs = Programs::prebuilt(repository()).unwrap();
@@ -93,6 +94,7 @@ async fn custom_resources_at_their_limit_stop_no_deletion() {
     for number in 0..20 {
         create("default", &format!("small-{number}"), &[], 0).await.unwrap();
     }
+    usage_names_the_culprit(&stack, &api).await;
     let mut large = 0;
     while !is_full(create("default", &format!("large-{large}"), &[], 200 << 10).await) {
         large += 1;

@@ -17,6 +17,7 @@ mod open_ports;
 mod private_files;
 mod restores;
 mod two_writers;
+mod usage;
 
 #[expect(dead_code, unused_imports, reason = "the long tests use the rest")]
 #[path = "../support/nodes.rs"]

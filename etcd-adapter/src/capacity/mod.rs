@@ -5,7 +5,7 @@
 
 mod check;
 mod client;
-mod needs;
+pub mod needs;
 pub mod partitions;
 mod text;
 pub mod tier;

@@ -4,7 +4,6 @@
 //! apply also helps to decide when a checkpoint is due.
 
 pub mod certificates;
-pub mod changes;
 pub mod declared;
 pub mod recent;
 pub mod slow_requests;
@@ -15,7 +14,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use crate::metrics::certificates::Certificates;
-use crate::metrics::changes::Changes;
 use crate::metrics::recent::Recent;
 use crate::metrics::slow_requests::Slow;
 use crate::metrics::writers::Writers;
@@ -118,8 +116,6 @@ pub struct Requests {
 
 /// All metrics of an adapter.
 pub struct Metrics {
-    /// Changes of keys since the start.
-    pub changes: Changes,
     pub writers: Writers,
     pub recent: Recent,
     /// Time from first sending an entry until the journal acknowledges it as durable.
@@ -198,7 +194,6 @@ impl Default for Metrics {
     fn default() -> Self {
         let (disk, quick) = (|| Histogram::new(DISK), || Histogram::new(QUICK));
         Metrics {
-            changes: Changes::default(),
             writers: Writers::default(),
             recent: Recent::default(),
             append: disk(),
@@ -309,7 +304,6 @@ impl Metrics {
     /// Counts the commands of an entry, and their effects.
     pub fn entry(&self, applied: &Applied) {
         self.entries.add(1);
-        self.changes.count(applied);
         self.commands.add(applied.replies.len() as u64);
         self.events.add(applied.changes.len() as u64);
         let rows = applied.changes.iter().filter(|row| !row.is_tombstone());

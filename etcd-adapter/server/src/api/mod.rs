@@ -69,7 +69,7 @@ pub struct Shared {
     pub(crate) tokens: Tokens,
     local_tokens: auth::LocalTokens,
     pub(crate) passwords: Passwords,
-    drive: Drive,
+    pub(crate) drive: Drive,
     /// The rate limit of the log lines about failed logins.
     failed_logins: Mutex<LogLimit>,
     random: Random,

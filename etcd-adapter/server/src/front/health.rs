@@ -5,7 +5,6 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
-use bytes::Bytes;
 use etcd_replica::apply::ApplyStatus;
 use etcd_replica::auth::Credentials;
 use etcd_replica::boot::progress::{Progress, Step};
@@ -13,7 +12,6 @@ use etcd_replica::env::DataDirectory;
 use etcd_replica::failover::supervisor_stats;
 use etcd_replica::linearizable::Unconfirmed;
 use etcd_replica::metrics::Metrics;
-use etcd_replica::metrics::writers::WriteCounts;
 use etcd_replica::partitions::{InForce, Origin, Partition};
 use journal_service::metrics::Page;
 use parking_lot::Mutex;
@@ -23,9 +21,10 @@ use tokio::time::{Instant, timeout};
 use super::capacity::{self, Capacity};
 use super::metrics;
 use super::pages::{Check, HealthSource};
+use super::usage::Usage;
 use crate::api::Shared;
 use etcd_state::command::{AlarmKind, Command};
-use etcd_state::mvcc::{Member, State, Usage, leading_parts};
+use etcd_state::mvcc::{Member, State};
 
 /// How long before a certificate expires the operator is warned.
 const CERTIFICATE_WARNING: Duration = Duration::from_secs(14 * 24 * 60 * 60);
@@ -42,6 +41,8 @@ pub struct Health {
     pub has_node: bool,
     /// Set once clients can be served.
     pub shared: OnceLock<Arc<Shared>>,
+    /// Held while the page `/adapter/usage` is computed.
+    pub usage_turn: tokio::sync::Mutex<()>,
 }
 
 impl Health {
@@ -226,42 +227,15 @@ impl HealthSource for Health {
         Ok(page.to_string())
     }
 
-    async fn usage(&self, client: &Credentials, prefix: &str) -> Result<String, String> {
+    async fn usage(&self, client: &Credentials, prefix: &str, with_rates: bool) -> Result<String, String> {
         let shared = self.shared.get().ok_or("this adapter does not serve yet")?;
-        if shared.replica.view.has_auth() {
-            check_root(shared, client).await?;
-        }
-        let prefix = Bytes::copy_from_slice(prefix.as_bytes());
-        let usage = shared.replica.view.with_state(|state| state.index().usage(&prefix));
-        let counted = shared.metrics.changes.all();
-        let below = |part: &[u8]| {
-            let changes = counted.iter().filter(|(counted, _)| counted.starts_with(part));
-            changes.map(|(_, count)| count).sum::<u64>()
-        };
-        // One item of `usage` may have the prefix itself as its `part`. That item stands for the keys that belong to no
-        // other item. `below(prefix)` counts the changes of all items, so subtract those of the other items.
-        let of_others: u64 = usage.iter().filter(|usage| usage.part != prefix).map(|usage| below(&usage.part)).sum();
-        let changes = |usage: &Usage| below(&usage.part) - if usage.part == prefix { of_others } else { 0 };
-        // Changes are counted only by the first two path segments of the keys. Each item is one segment longer than the
-        // prefix, so the items have counts only if the prefix has at most one segment.
-        let are_counted = prefix == leading_parts(&prefix, 1);
-        let part = |usage: &Usage| {
-            serde_json::json!({
-                "part": String::from_utf8_lossy(&usage.part),
-                "keys": usage.keys,
-                "bytes": usage.bytes,
-                "versions": usage.versions,
-                "changes": are_counted.then(|| changes(usage)),
-            })
-        };
-        let clients = shared.metrics.writers.all();
-        let client = |(client, written): &(Box<str>, WriteCounts)| {
-            let WriteCounts { writes, bytes } = written;
-            serde_json::json!({ "client": client, "writes": writes, "bytes": bytes })
-        };
-        let parts: Vec<_> = usage.iter().map(part).collect();
-        let clients: Vec<_> = clients.iter().map(client).collect();
-        Ok(serde_json::json!({ "parts": parts, "clients": clients }).to_string())
+        check_root(shared, client).await?;
+        let page = Usage::of(shared, &self.usage_turn, prefix, with_rates).await?;
+        // Check again, because the page may name keys that were written after the client lost its permission, or after
+        // authentication was enabled. The check must wait until all that the walk has seen is published.
+        shared.replica.view.published(|_| ()).await;
+        check_root(shared, client).await?;
+        serde_json::to_string(&page).map_err(|error| error.to_string())
     }
 
     async fn capacity(&self, client: &Credentials) -> Result<String, String> {

@@ -13,3 +13,4 @@ pub mod passed;
 mod replaying;
 pub mod self_signed;
 pub mod standby_service;
+pub mod usage;

@@ -4,7 +4,7 @@
 //!
 //! Formats and texts are etcd's, because probes and dashboards parse them. `/livez` fails only if a restart would help.
 //! `/readyz` passes if clients may be sent to this adapter, and the next machine may be restarted. While authentication
-//! is enabled, the pages show key prefixes only to root. They change nothing, except for `POST /adapter/level?to=N`,
+//! is enabled, the pages show keys and prefixes only to root. They change nothing, except for `POST /adapter/level?to=N`,
 //! which raises the feature level.
 
 use std::collections::BTreeMap;
@@ -37,9 +37,9 @@ pub trait HealthSource: Send + Sync + 'static {
     async fn hash(&self, _client: &Credentials) -> Result<String, String> {
         Err("this adapter does not serve yet".to_owned())
     }
-    /// The number and size of the keys below a prefix, grouped by their next path segment, as JSON. The error says why
-    /// the page is not shown to this client.
-    async fn usage(&self, _client: &Credentials, _prefix: &str) -> Result<String, String> {
+    /// The number and size of the keys below a prefix, and the keys that are written most, as JSON. Measuring rates
+    /// takes some seconds. The error says why the page is not shown to this client.
+    async fn usage(&self, _client: &Credentials, _prefix: &str, _with_rates: bool) -> Result<String, String> {
         Err("this adapter does not serve yet".to_owned())
     }
     /// The use of the tier and of each partition, as JSON. The error says why the page is not shown to this client.
@@ -167,7 +167,7 @@ impl Pages {
             "/metrics" => respond(StatusCode::OK, CONTENT_TYPE, self.metrics()),
             "/adapter/usage" => {
                 let prefix = query.iter().find(|(key, _)| key == "prefix").map_or("", |(_, prefix)| prefix);
-                match self.source.usage(&client(), prefix).await {
+                match self.source.usage(&client(), prefix, query.iter().any(|(key, _)| key == "rates")).await {
                     Ok(page) => respond(StatusCode::OK, "application/json", page),
                     Err(why) => text(StatusCode::FORBIDDEN, why + "\n"),
                 }

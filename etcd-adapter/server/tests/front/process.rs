@@ -79,10 +79,12 @@ async fn usage_shows_what_is_stored_and_which_clients_write() {
         let line = text.lines().find(|line| line.ends_with(name)).unwrap_or_else(|| panic!("{name} is not in {text}"));
         line.split_whitespace().map_while(|number| number.parse().ok()).collect()
     };
-    // Bytes, keys, versions, changes, and changes a second.
-    assert_eq!(numbers("/registry/nodes/"), [5.0, 1.0, 1.0, 1.0, 0.0]);
+    // Bytes of all versions, bytes of the newest values, keys, versions, and changes a second.
+    assert_eq!(numbers("/registry/nodes/"), [64.0 + 17.0 + 5.0, 5.0, 1.0, 1.0, 0.0]);
     let pods = numbers("/registry/pods/");
-    assert!(pods[..2] == [5.0, 1.0] && pods[2..].iter().all(|number| *number > 0.0) && pods[2] > 1.0, "{text}");
+    assert!(pods[1..3] == [5.0, 1.0] && pods[3] > 1.0 && pods[4] > 0.0, "{text}");
+    // Bytes of all versions, versions, puts, and changes a second.
+    assert_eq!(numbers("/registry/pods/default/web"), [pods[0], pods[3], pods[3], pods[4]]);
     let client = numbers(" 127.0.0.1");
     assert!(client[0] > client[1] && client[1] > 1.0 && client[2] > 0.0, "{text}");
 }

@@ -12,6 +12,7 @@
 //! floor rises, because a watch that begins at the floor must report the deletion.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
 use bytes::Bytes;
 
@@ -55,6 +56,14 @@ impl Versions {
             return Some(&self.latest);
         }
         self.older[..self.older.partition_point(|version| version.at <= bound)].last()
+    }
+
+    /// The number of versions at or after a revision.
+    fn count_from(&self, revision: Revision) -> u64 {
+        if self.latest.at.main < revision {
+            return 0;
+        }
+        (1 + self.older.len() - self.older.partition_point(|version| version.at.main < revision)) as u64
     }
 
     /// The place of the oldest version that a read or a watch at or above `floor` can see.
@@ -268,14 +277,18 @@ impl Index {
         first
     }
 
-    /// The first live key at or after `from`.
-    pub(super) fn first_live(&self, from: &[u8]) -> Option<&Key> {
-        let mut first = None;
-        self.tree.walk_live(from, &mut |key, _| {
-            first = Some(key);
-            false
+    /// Calls `visitor` with each key from `from` on, deleted or not, until it returns `false`. It also gets the key's
+    /// last version, its totals, and the number of its changes in the revisions `sampled`.
+    pub(super) fn usage(
+        &self,
+        from: &[u8],
+        sampled: Range<Revision>,
+        visitor: &mut dyn FnMut(&Key, &Version, Live, u64) -> bool,
+    ) {
+        self.tree.walk(from, &mut |key, versions| {
+            let changes = versions.count_from(sampled.start) - versions.count_from(sampled.end);
+            visitor(key, &versions.latest, versions.live(), changes)
         });
-        first
     }
 
     /// The totals for a range. Costs two lookups, however long the range is.

@@ -58,4 +58,4 @@ pub use types::{
     Alarm, Answer, At, Key, Lease, OpAnswer, OpResult, Refusal, Reply, Revision, Row, RowRef, TxnAnswer, ValueLost,
     Values, Version,
 };
-pub use usage::{Usage, leading_parts};
+pub use usage::{KeyUsage, Usage, UsageReport, UsageScan};

@@ -115,22 +115,6 @@ fn forgetting_gives_the_same_result_for_any_step_size() {
 }
 
 #[test]
-fn usage_includes_the_versions_of_deleted_keys() {
-    let mut index = Index::default();
-    ["/a/1", "/a/1", "/a/2", "/b/1"].iter().zip(2..).for_each(|(name, main)| put(&mut index, name, main));
-    delete(&mut index, "/b/1", 6);
-    let usage = |index: &Index| {
-        let parts = index.usage(&Bytes::new()).into_iter();
-        parts.map(|it| (it.part, it.keys, it.versions)).collect::<Vec<_>>()
-    };
-    let part = Bytes::from_static(b"/a/");
-    // `/b/` has no live keys, so it is not listed. Its two versions count under the empty prefix.
-    assert_eq!(usage(&index), [(part.clone(), 2, 3), (Bytes::new(), 0, 2)]);
-    index.forget(7, usize::MAX);
-    assert_eq!(usage(&index), [(part, 2, 2)]);
-}
-
-#[test]
 fn counts_match_walks_at_current_and_recent_revisions() {
     let mut index = Index::default();
     for main in 2..300 {
