@@ -12,12 +12,14 @@ mod capacity;
 mod compare;
 mod flags;
 mod hash;
+mod history;
 mod import;
 mod level;
 mod recover;
 mod rehearse;
 mod rescue;
 mod restore;
+mod undelete;
 mod usage;
 
 use std::ffi::OsString;
@@ -35,7 +37,7 @@ use journal_service::stderr;
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// Exit code of `compare` for too little data, and of `recover` for a plan that needs `--yes`.
+/// Exit code of `compare` for too little data, and of `recover` and `undelete` for a plan that needs `--yes`.
 const UNDECIDED: u8 = 3;
 
 /// The log filter of commands: warnings, and the progress of a replay.
@@ -59,6 +61,10 @@ enum Command {
     Restore(restore::Args),
     /// After a lost majority or a fork: find the furthest copy, and make the cluster work again
     Recover(recover::Args),
+    /// Show what has changed in a namespace, a prefix or a key, and when
+    History(history::Args),
+    /// Bring back a deleted namespace, definition, prefix or key, while the cluster runs
+    Undelete(undelete::Args),
     /// Copy a journal to object storage continuously, and look at what was copied
     #[command(subcommand)]
     Archive(archive::Command),
@@ -113,7 +119,7 @@ fn main() -> ExitCode {
     stderr::flush();
     let Err(error) = done else { return ExitCode::SUCCESS };
     eprintln!("etcd-adapter {name}: {error:#}");
-    if error.is::<compare::Undecided>() || error.is::<recover::Planned>() {
+    if error.is::<compare::Undecided>() || error.is::<recover::Planned>() || error.is::<undelete::Planned>() {
         return ExitCode::from(UNDECIDED);
     }
     if error.is::<LoadError>() { ExitCode::from(USAGE) } else { ExitCode::FAILURE }
@@ -132,6 +138,8 @@ fn start(command: Command) -> anyhow::Result<()> {
             Command::Import(args) => import::run(args).await,
             Command::Restore(args) => restore::run(args).await,
             Command::Recover(args) => recover::run(args).await,
+            Command::History(args) => history::run(args).await,
+            Command::Undelete(args) => undelete::run(args).await,
             Command::Archive(command) => archive::run(command).await,
             Command::Rehearse(args) => rehearse::run(args).await,
             Command::Compare(args) => compare::run(args).await,

@@ -4,8 +4,9 @@
 //! [`transfer`] moves a whole state between etcd's files and journals. The [`archive`] keeps a journal's history, and
 //! [`restore`] goes back to one moment of it, or to another copy. A [`rehearsal`] tries a new release on the entries of
 //! an archive or a journal. [`recover`] brings a journal back after a lost majority or a fork, from the furthest copy.
+//! [`undelete`] brings back a part of an earlier state, while the cluster runs.
 //!
-//! Imports go one way: `recover, rehearsal → restore → archive, transfer`.
+//! Imports go one way: `recover, rehearsal, undelete → restore → archive, transfer`.
 
 pub mod archive;
 pub mod blocked;
@@ -14,4 +15,5 @@ pub mod recover;
 pub mod rehearsal;
 pub mod restore;
 pub mod transfer;
+pub mod undelete;
 pub mod work;

@@ -1,17 +1,12 @@
 //! Calls to running adapters: their capacity, their members, and the key that holds the partition table.
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, bail};
+use etcd_recovery::undelete::{Target, Write};
 use etcd_replica::partitions::{KUBERNETES_KEY, TABLE_KEY, Table, Tier};
 use etcd_server::front::capacity::Capacity;
-use journal_client::transport::Channel;
 use proto::etcd::cluster_client::ClusterClient;
 use proto::etcd::kv_client::KvClient;
-use proto::etcd::request_op::Request::{RequestDeleteRange, RequestPut};
-use proto::etcd::{
-    Compare, DeleteRangeRequest, MemberListRequest, MemberListResponse, PutRequest, RangeRequest, RequestOp,
-    TxnRequest, compare,
-};
-use tonic::metadata::AsciiMetadataValue;
+use proto::etcd::{MemberListRequest, MemberListResponse, RangeRequest};
 
 use crate::rescue::{Access, call, request};
 
@@ -27,8 +22,7 @@ pub struct Connection {
 /// A connection to one adapter, and a login that all adapters accept.
 pub struct Client<'a> {
     access: &'a Access,
-    channel: Channel,
-    token: Option<AsciiMetadataValue>,
+    pub target: Target,
 }
 
 /// The table's key, as it was read.
@@ -63,7 +57,7 @@ impl Connection {
             let opened = async {
                 let channel = self.access.channel(endpoint)?;
                 let token = self.access.log_in(channel.clone()).await?;
-                let client = Client { access: &self.access, channel, token };
+                let client = Client { access: &self.access, target: Target { channel, token } };
                 let stored = client.read().await?;
                 anyhow::Ok((client, stored))
             };
@@ -78,19 +72,20 @@ impl Connection {
 
 impl Client<'_> {
     pub async fn capacity(&self, address: &str) -> anyhow::Result<Capacity> {
-        let token = self.token.as_ref().map(|token| token.to_str()).transpose()?;
+        let token = self.target.token.as_ref().map(|token| token.to_str()).transpose()?;
         let page = self.access.certificates.page(address, "/adapter/capacity", token).await?;
         serde_json::from_str(&page).context("the adapter runs another release: use that release's etcd-adapter")
     }
 
     pub async fn members(&self) -> anyhow::Result<MemberListResponse> {
-        let list = request(MemberListRequest { linearizable: true }, &self.token);
-        call(ClusterClient::new(self.channel.clone()).member_list(list)).await
+        let list = request(MemberListRequest { linearizable: true }, &self.target.token);
+        call(ClusterClient::new(self.target.channel.clone()).member_list(list)).await
     }
 
     async fn read(&self) -> anyhow::Result<Stored> {
-        let mut kv = KvClient::new(self.channel.clone());
-        let get = |key: &'static str| request(RangeRequest { key: key.into(), ..Default::default() }, &self.token);
+        let mut kv = KvClient::new(self.target.channel.clone());
+        let get =
+            |key: &'static str| request(RangeRequest { key: key.into(), ..Default::default() }, &self.target.token);
         let table = call(kv.range(get(TABLE_KEY))).await?.kvs.pop().unwrap_or_default();
         let is_kubernetes = call(kv.range(get(KUBERNETES_KEY))).await?.count > 0;
         let text = String::from_utf8_lossy(&table.value).into_owned();
@@ -104,25 +99,11 @@ impl Client<'_> {
             println!("The table is like this already.");
             return Ok(());
         }
-        let key = bytes::Bytes::from(TABLE_KEY);
-        let write = if text.is_empty() {
-            RequestDeleteRange(DeleteRangeRequest { key: key.clone(), ..Default::default() })
-        } else {
-            RequestPut(PutRequest { key: key.clone(), value: text.to_owned().into(), ..Default::default() })
-        };
-        let compare = Compare {
-            result: compare::CompareResult::Equal.into(),
-            target: compare::CompareTarget::Mod.into(),
-            key,
-            target_union: Some(compare::TargetUnion::ModRevision(stored.revision)),
-            ..Default::default()
-        };
-        let success = vec![RequestOp { request: Some(write) }];
-        let txn = request(TxnRequest { compare: vec![compare], success, failure: Vec::new() }, &self.token);
-        let answer = call(KvClient::new(self.channel.clone()).txn(txn)).await;
+        let value = (!text.is_empty()).then(|| text.to_owned().into());
+        let answer = self.target.commit(&[Write { key: TABLE_KEY.into(), value, revision: stored.revision }]).await;
         let answer = answer.context("the change is not confirmed, and it is safe to run this command again")?;
-        ensure!(answer.succeeded, "another client changed the table meanwhile, so this command changed nothing");
-        println!("The table is changed for all adapters, at revision {}.", answer.header.unwrap_or_default().revision);
+        let revision = answer.context("another client changed the table meanwhile, so this command changed nothing")?;
+        println!("The table is changed for all adapters, at revision {revision}.");
         Ok(())
     }
 }

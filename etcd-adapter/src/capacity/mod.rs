@@ -4,7 +4,7 @@
 //! journal's nodes, and runs its `trial` on an adapter of its own.
 
 mod check;
-mod client;
+pub mod client;
 pub mod needs;
 pub mod partitions;
 mod text;

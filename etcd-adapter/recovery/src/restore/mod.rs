@@ -83,6 +83,19 @@ pub async fn choose(archive: &Archive, name: Option<&str>, moment: Moment) -> an
     chosen.with_context(|| format!("the archive has nothing for {moment}: see `etcd-adapter archive list`"))
 }
 
+/// The timeline that the operator has named, or else the one that [`choose`] finds.
+pub(crate) async fn named_or_chosen(
+    archive: &Archive,
+    timeline: Option<&str>,
+    name: Option<&str>,
+    moment: Moment,
+) -> anyhow::Result<(Timeline, Contents)> {
+    let Some(text) = timeline else { return choose(archive, name, moment).await };
+    let named = archive.timelines().await?.into_iter().find(|(timeline, _)| timeline.to_string() == text);
+    let (timeline, _) = named.context("the archive lacks this timeline: see `etcd-adapter archive list`")?;
+    Ok((timeline, archive.contents(timeline).await?))
+}
+
 /// Replays a journal and returns the state at its end. Whenever the replay passes a checkpoint listed in `history`, the
 /// replayed state is compared with that checkpoint. `env` says where the values are stored.
 pub async fn restore(journal: Arc<dyn ReadJournal>, history: &Description, env: &Env) -> anyhow::Result<Content> {

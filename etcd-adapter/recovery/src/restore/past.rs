@@ -7,7 +7,7 @@ use etcd_replica::env::Env;
 use journal_client::{Cluster, Description, Error, Journal, ReadJournal};
 use proto::JournalName;
 
-use super::{choose, restore};
+use super::{named_or_chosen, restore};
 use crate::archive::as_of::AsOf;
 use crate::archive::journal::ArchivedJournal;
 use crate::archive::moment::{End, Moment, end_in_archive, end_in_journal};
@@ -43,7 +43,7 @@ impl Past {
         Ok(Past { journal: Arc::new(journal), end, generation_max: history.generation, history })
     }
 
-    /// Without a `timeline`, takes the one that [`choose`] finds for the journal `name`.
+    /// Without a `timeline`, takes the one that [`choose`](super::choose) finds for the journal `name`.
     pub async fn of_archive(
         archive: &Archive,
         timeline: Option<&str>,
@@ -51,14 +51,7 @@ impl Past {
         moment: Moment,
     ) -> anyhow::Result<Past> {
         let timelines: Vec<_> = archive.timelines().await?.into_iter().map(|(timeline, _)| timeline).collect();
-        let (timeline, contents) = match timeline {
-            Some(text) => {
-                let named = timelines.iter().find(|timeline| timeline.to_string() == text);
-                let timeline = *named.context("the archive lacks this timeline: see `etcd-adapter archive list`")?;
-                (timeline, archive.contents(timeline).await?)
-            }
-            None => choose(archive, name, moment).await?,
-        };
+        let (timeline, contents) = named_or_chosen(archive, timeline, name, moment).await?;
         let opened = async {
             let end = end_in_archive(archive, &contents, moment).await?;
             anyhow::Ok((end, ArchivedJournal::open(archive, timeline, end.until).await?))

@@ -34,7 +34,8 @@ use etcd_replica::store::{Batch, Origin, Staged, Store};
 use etcd_state::checkpoint::{Encoder, Manifest};
 use etcd_state::command::{Command, EntryBody, Hello, LEVEL, Put};
 use etcd_state::mvcc::{
-    At, ContentHash, HashKv, KvHash, Member, MetaKey, Outcome, Refusal, Restore, Revision, Row, State, apply, etcd_row,
+    At, ContentHash, HashKv, KeyRange, KvHash, Member, MetaKey, Outcome, Refusal, Restore, Revision, Row, State, apply,
+    etcd_row,
 };
 use journal_client::{Description, Journal, JournalIdentity, ReadJournal, Registered};
 use proto::{Lineage, Position};
@@ -252,6 +253,17 @@ impl Content {
         let rows = if let partitions::Source::Key(at) = source { self.store.rows(&[at])? } else { Vec::new() };
         let value = rows.first().map(|row| (row.at.main, &row.value[..]));
         Ok(InForce::of_store(value, source == partitions::Source::Kubernetes, Defaults::default(), None))
+    }
+
+    /// The present versions of the keys that `wants` accepts.
+    pub fn live_rows(&self, wants: impl Fn(&[u8]) -> bool) -> anyhow::Result<Vec<Row>> {
+        let (all, mut places) = (KeyRange::new(Bytes::new(), Bytes::from_static(b"\0")), Vec::new());
+        self.state.index().walk(&all, At::end_of(self.state.revision()), None, usize::MAX, &mut |key, version| {
+            places.extend(wants(key).then_some(version.at));
+            true
+        });
+        places.sort_unstable();
+        Ok(self.store.rows(&places)?)
     }
 
     /// Reads the next rows, starting at `from`, and advances `from` past them. Returns only the rows that are visible

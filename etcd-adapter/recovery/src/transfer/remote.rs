@@ -69,11 +69,7 @@ impl Dialer {
 
     async fn ask_summary(&self, address: &str) -> anyhow::Result<Summary> {
         let channel = self.channel(address)?;
-        let mut request = request(SnapshotRequest {}, &log_in(channel.clone(), self.user.as_deref()).await?);
-        request.metadata_mut().insert(SUMMARY_METADATA, AsciiMetadataValue::from_static("true"));
-        let mut messages = call(MaintenanceClient::new(channel).snapshot(request)).await?;
-        let message = messages.message().await.map_err(explain)?.context("its answer is empty")?;
-        serde_json::from_slice(&message.blob).context("it is no adapter of this release")
+        ask_summary(channel.clone(), &log_in(channel, self.user.as_deref()).await?).await
     }
 
     /// The id of an adapter's cluster, and the members as that adapter knows them.
@@ -112,6 +108,14 @@ impl Dialer {
         }
         Ok(file.flush()?)
     }
+}
+
+pub async fn ask_summary(channel: Channel, token: &Option<AsciiMetadataValue>) -> anyhow::Result<Summary> {
+    let mut request = request(SnapshotRequest {}, token);
+    request.metadata_mut().insert(SUMMARY_METADATA, AsciiMetadataValue::from_static("true"));
+    let mut messages = call(MaintenanceClient::new(channel).snapshot(request)).await?;
+    let message = messages.message().await.map_err(explain)?.context("its answer is empty")?;
+    serde_json::from_slice(&message.blob).context("it is no adapter of this release")
 }
 
 /// Logs in as `NAME:PASSWORD`. Returns a token, or `None` if there is no user or authentication is not enabled.

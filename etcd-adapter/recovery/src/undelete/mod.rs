@@ -1,0 +1,248 @@
+//! The work of `etcd-adapter history` and `etcd-adapter undelete`: brings old keys back while the cluster runs.
+//!
+//! One replay of the [`Source`] gives the selected keys as they were. A [`Plan`] compares them with the live keys, and
+//! the [`Target`] gets the plan's Txns. These invariants hold:
+//!
+//! 1. All writes are ordinary Txns through an adapter, so permissions, quotas and watches work as always.
+//! 2. Each write compares the revision that the plan saw. Unless the undelete is exact, that revision is 0, so a live
+//!    key is never overwritten.
+//! 3. Keys and values are the old bytes. An encrypted value is bound to its key, so nothing can be renamed or edited.
+//! 4. There is no state between runs. After an interruption, the same command plans what is still missing.
+//! 5. A run succeeds only if the keys that it or an earlier run brought back are still there at the final check.
+
+pub mod history;
+mod keys;
+mod plan;
+mod source;
+mod target;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use bytes::Bytes;
+use etcd_replica::env::Env;
+use etcd_state::mvcc::Revision;
+use tokio::time::sleep;
+
+use self::history::Deletions;
+use self::keys::{Item, Items, SERVICES};
+pub use self::keys::{Selection, printable};
+pub use self::plan::{Plan, Skip, Step, Write};
+pub use self::source::{Source, Window};
+pub use self::target::Target;
+use crate::archive::moment::End;
+use crate::transfer::Content;
+
+/// The pause after the definitions, in which the API servers begin to serve them. Until then they answer "not found"
+/// for a custom resource, and the garbage collector would delete its dependents.
+const DEFINITIONS_PAUSE: Duration = Duration::from_secs(2);
+/// How often a run plans again because another client has created a planned key.
+const PLANS_MAX: u32 = 10;
+/// Each running API server keeps a key with a lease below this part of its prefix.
+const SERVER_LEASES: &str = "masterleases/";
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Mode {
+    /// Creates the keys that are missing. `is_unverified` admits kinds that have no live value to compare with.
+    Missing { is_unverified: bool },
+    /// Also overwrites and deletes. The selection must be one prefix that ends with a slash.
+    Exact,
+}
+
+/// The selected keys at a moment.
+pub struct Undelete {
+    selection: Selection,
+    mode: Mode,
+    old: Items,
+    /// The keys that have the names of owners. A reference names a kind, from which the key does not follow.
+    owners: BTreeSet<Bytes>,
+}
+
+/// What a run has done.
+#[derive(Default)]
+pub struct Done {
+    /// The revision of each write.
+    pub written: BTreeMap<Bytes, Revision>,
+    /// The keys that an earlier run has brought back, with the revisions of their creation.
+    pub restored: BTreeMap<Bytes, Revision>,
+    /// The keys that should have come back, but have not, with the reasons.
+    pub lost: BTreeMap<Bytes, &'static str>,
+}
+
+impl Undelete {
+    pub async fn at(
+        source: &Source,
+        end: End,
+        selection: Selection,
+        mode: Mode,
+        env: &Env,
+    ) -> anyhow::Result<Undelete> {
+        Undelete::before(&source.state_at(end, env).await?, None, selection, mode)
+    }
+
+    /// The selection as it is in `content`, or as it was before these deletions.
+    pub fn before(
+        content: &Content,
+        deletions: Option<Deletions>,
+        selection: Selection,
+        mode: Mode,
+    ) -> anyhow::Result<Undelete> {
+        let rows = content.live_rows(|key| selection.contains(key))?;
+        let mut old: Items = rows.into_iter().map(|row| (row.key.to_vec().into(), Item::of_row(&row))).collect();
+        for (key, item) in deletions.into_iter().flat_map(|deletions| deletions.before) {
+            match item {
+                Some(item) => old.insert(key.to_vec().into(), item),
+                None => old.remove(&key[..]),
+            };
+        }
+        old.retain(|key, item| selection.has(key, item));
+        // Otherwise a mistyped name would look like a success, and an exact undelete would delete the whole prefix.
+        ensure!(
+            !old.is_empty(),
+            "the selection had no keys at that moment: check the moment, the names and --etcd-prefix. A prefix ends \
+             with a slash"
+        );
+        let mut names = BTreeSet::new();
+        for (key, item) in &old {
+            for owner in plan::owners(item) {
+                names.extend([(selection.place(key).namespace, &owner.name[..]), ("", &owner.name[..])]);
+            }
+        }
+        let is_named = |key: &[u8]| {
+            let place = selection.place(key);
+            !place.name.is_empty() && names.contains(&(place.namespace, place.name))
+        };
+        let rows = if names.is_empty() { Vec::new() } else { content.live_rows(is_named)? };
+        let owners = rows.iter().map(|row| row.key.to_vec().into()).collect();
+        Ok(Undelete { selection, mode, old, owners })
+    }
+
+    /// Reads the live keys that matter, and plans the writes.
+    pub async fn plan(&self, target: &Target) -> anyhow::Result<Plan> {
+        match self.mode {
+            Mode::Missing { is_unverified } => {
+                Ok(plan::missing(&self.selection, &self.old, &self.read_live(target).await?, is_unverified))
+            }
+            Mode::Exact => self.plan_exact(target).await,
+        }
+    }
+
+    async fn plan_exact(&self, target: &Target) -> anyhow::Result<Plan> {
+        let prefix = self.selection.only_prefix().context("an exact undelete takes one prefix")?;
+        let mut live = Items::new();
+        target.scan(prefix.as_bytes(), |key, item| live.insert(key, item).is_none()).await?;
+        let mut plan = plan::exact(&self.old, &live);
+        // The API servers' own prefix may be longer or shorter than this one.
+        let mut server = live.keys().map(printable).find(|key| key.contains(&format!("/{SERVER_LEASES}")));
+        for (slash, _) in prefix.match_indices('/') {
+            let leases = format!("{}/{SERVER_LEASES}", &prefix[..slash]);
+            target.scan(leases.as_bytes(), |key, _| server.insert(printable(key)).is_empty()).await?;
+        }
+        plan.refusals.extend(server.map(|key| {
+            format!(
+                "an API server still uses {prefix}, because {key} exists: stop these servers, and wait until it is gone"
+            )
+        }));
+        Ok(plan)
+    }
+
+    async fn read_live(&self, target: &Target) -> anyhow::Result<Items> {
+        let Undelete { selection, old, .. } = self;
+        let mut live = target.get(old.keys()).await?;
+        let (mut related, mut kinds) = (self.owners.clone(), BTreeMap::<_, BTreeSet<_>>::new());
+        for (key, item) in old {
+            let kind = selection.place(key).kind;
+            if !kind.is_empty() && !live.contains_key(key) && selection.transient_kind(key, item).is_none() {
+                let keys = [selection.namespace_of(key), selection.definition_of(key), selection.volume_of(item)];
+                related.extend(keys.into_iter().flatten());
+                kinds.entry(kind).or_default().extend(plan::encoding(selection, key, item));
+            }
+        }
+        live.extend(target.get(related.iter().filter(|key| !old.contains_key(*key))).await?);
+        for (kind, mut unseen) in kinds {
+            let mut has_sample = false;
+            let visit = |key: Bytes, item: Item| {
+                let is_needed = plan::encoding(selection, &key, &item).is_some_and(|it| unseen.remove(&it));
+                if !old.contains_key(&key) && (is_needed || !has_sample || kind == SERVICES) {
+                    live.insert(key, item);
+                    has_sample = true;
+                }
+                kind == SERVICES || !unseen.is_empty()
+            };
+            target.scan(&selection.key(kind, ""), visit).await?;
+        }
+        Ok(live)
+    }
+
+    /// Carries out a plan, and records in `done` how far it has come.
+    pub async fn write(&self, target: &Target, mut plan: Plan, done: &mut Done) -> anyhow::Result<()> {
+        let promised: Vec<Bytes> = plan.writes().map(|write| write.key.clone()).collect();
+        done.restored = std::mem::take(&mut plan.restored);
+        for _ in 0..PLANS_MAX {
+            if let Some(refusal) = plan.refusals.first() {
+                bail!("{}", printable(refusal));
+            }
+            if take_steps(target, plan.steps, done).await? {
+                let lost = plan.skipped.into_iter().filter(|(_, skip)| skip.is_loss());
+                done.lost.extend(lost.map(|(key, skip)| (key, skip.reason())));
+                for key in promised.into_iter().filter(|key| !done.written.contains_key(key)) {
+                    done.lost.entry(key).or_insert("another client created this key first");
+                }
+                return Ok(());
+            }
+            ensure!(self.mode != Mode::Exact, "another client has changed a key of this prefix: stop that client");
+            // The dependents of the other client's object must not be written, so plan everything again.
+            plan = self.plan(target).await?;
+        }
+        bail!("other clients keep creating the planned keys: stop the tool that deploys them")
+    }
+
+    /// The final check. Adds the keys that have not stayed as they were written to `done.lost`.
+    pub async fn check(&self, target: &Target, done: &mut Done) -> anyhow::Result<()> {
+        if self.mode == Mode::Exact {
+            for write in self.plan_exact(target).await?.writes() {
+                done.lost.entry(write.key.clone()).or_insert("another client has changed it since");
+            }
+            return Ok(());
+        }
+        let back = || done.written.iter().chain(&done.restored);
+        let live = target.get(back().map(|(key, _)| key)).await?;
+        let has_stayed = |key, created| live.get(key).is_some_and(|now| now.created == created && !now.is_deleting());
+        let vanished: Vec<_> = back().filter(|(key, created)| !has_stayed(*key, **created)).collect();
+        done.lost.extend(vanished.into_iter().map(|(key, _)| (key.clone(), "it was deleted again")));
+        Ok(())
+    }
+}
+
+/// Returns false as soon as a Txn finds that a key has changed since the plan was made.
+async fn take_steps(target: &Target, steps: Vec<Step>, done: &mut Done) -> anyhow::Result<bool> {
+    let mut steps = VecDeque::from(steps);
+    while let Some(Step { mut writes, waits }) = steps.pop_front() {
+        if waits {
+            sleep(DEFINITIONS_PAUSE).await;
+        }
+        match target.commit(&writes).await {
+            Ok(Some(revision)) => done.written.extend(writes.into_iter().map(|write| (write.key, revision))),
+            Ok(None) => return Ok(false),
+            Err(error) if !is_too_large(&error) => return Err(error),
+            // The adapter's limits may be below the defaults.
+            Err(_) if writes.len() > 1 => {
+                steps.push_front(Step { writes: writes.split_off(writes.len() / 2), waits: false });
+                steps.push_front(Step { writes, waits: false });
+            }
+            Err(_) => {
+                let why = "it is too large for a Txn: raise the adapter's --max-request-bytes";
+                done.lost.extend(writes.into_iter().map(|write| (write.key, why)));
+            }
+        }
+    }
+    Ok(true)
+}
+
+/// Whether the adapter has refused a request for its size, without any effect.
+fn is_too_large(error: &anyhow::Error) -> bool {
+    ["request is too large", "too many operations", "larger than max"].iter().any(|it| error.to_string().contains(it))
+}

@@ -1,0 +1,442 @@
+//! A pure function from old and live keys to ordered writes, and to the reasons for everything that is left out.
+//!
+//! An owner and its dependents form a *family*, which is written in one Txn if it fits, owners first. With a pause
+//! between them, the owner's controller would create the dependents anew, with other UIDs. With a dependent before its
+//! owner, the garbage collector would delete the dependent. No order protects a dependent from the collector's cache of
+//! absent owners ([`Plan::has_dependents`], and ADR 39).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use etcd_state::mvcc::Revision;
+use etcd_state::object::{Owner, Value};
+
+use super::keys::{DEFINITIONS, Item, Items, NAMESPACES, SERVICES, Selection, printable};
+
+/// The most writes in one Txn, which is the default of `--max-txn-ops`.
+const TXN_WRITES_MAX: usize = 128;
+/// The most bytes of keys and values in a Txn of several writes. The default of `--max-request-bytes` is 1.5 MiB.
+const TXN_BYTES_MAX: usize = 1 << 20;
+/// Controllers create these objects as soon as they see a namespace, so they belong to its family.
+const WITH_NAMESPACE: [(&str, &str); 2] = [("serviceaccounts", "default"), ("configmaps", "kube-root-ca.crt")];
+
+#[derive(Clone, Debug)]
+pub struct Write {
+    pub key: Bytes,
+    /// `None` deletes the key.
+    pub value: Option<Bytes>,
+    /// The write happens only if the key was last changed at this revision. 0 means that the key must not exist.
+    pub revision: Revision,
+}
+
+/// One Txn.
+#[derive(Debug, Default)]
+pub struct Step {
+    pub writes: Vec<Write>,
+    /// The API servers need time to serve the definitions of earlier steps.
+    pub waits: bool,
+}
+
+/// Why a key is not written, although it differs from the moment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Skip {
+    BarePod,
+    WasDeleting,
+    OfPod,
+    Replaced,
+    StillDeleting,
+    NoOwner,
+    NoNamespace,
+    AddressInUse,
+}
+
+#[derive(Debug, Default)]
+pub struct Plan {
+    pub steps: Vec<Step>,
+    /// Nothing may be written unless this is empty.
+    pub refusals: BTreeSet<String>,
+    /// The number of keys that exist, and are left as they are.
+    pub existing: usize,
+    /// The keys that an earlier run has brought back, with the revisions of their creation.
+    pub restored: BTreeMap<Bytes, Revision>,
+    pub skipped: BTreeMap<Bytes, Skip>,
+    /// The numbers of the skipped keys that are not listed, by kind.
+    pub transient: BTreeMap<&'static str, usize>,
+    /// The claims to be created whose volumes do not exist.
+    pub without_volume: Vec<Bytes>,
+    /// The number of Kubernetes' values to be created whose owners and deletion times cannot be read.
+    pub opaque: usize,
+    /// Whether an object to be created has or had dependents, or is one. The garbage collector may then remember an
+    /// owner as absent, and only its restart ends that.
+    pub has_dependents: bool,
+}
+
+impl Skip {
+    pub fn reason(self) -> &'static str {
+        match self {
+            Skip::BarePod => "it is a Pod without a controller, and would run a second time",
+            Skip::WasDeleting => "it was being deleted at that moment already",
+            Skip::OfPod => "it belongs to a Pod",
+            Skip::Replaced => "the key was created anew, and holds another object now",
+            Skip::StillDeleting => "it is still being deleted: run this command again once it is gone",
+            Skip::NoOwner => "its owner neither exists nor comes back: add the owner's key",
+            Skip::NoNamespace => "its namespace neither exists nor comes back: add --namespace",
+            Skip::AddressInUse => "another Service has its address or node port now",
+        }
+    }
+
+    /// Whether the key should have come back, so that the result is partial.
+    pub fn is_loss(self) -> bool {
+        matches!(self, Skip::StillDeleting | Skip::NoOwner | Skip::NoNamespace | Skip::AddressInUse)
+    }
+}
+
+impl Plan {
+    pub fn writes(&self) -> impl Iterator<Item = &Write> {
+        self.steps.iter().flat_map(|step| &step.writes)
+    }
+
+    /// Adds writes that should be in one Txn.
+    fn add(&mut self, family: Vec<Write>, waits: bool) {
+        let size = |write: &Write| 2 * write.key.len() + write.value.as_ref().map_or(0, Bytes::len);
+        let fits = |step: &Step, more: &[Write]| {
+            step.writes.len() + more.len() <= TXN_WRITES_MAX
+                && step.writes.iter().chain(more).map(size).sum::<usize>() <= TXN_BYTES_MAX
+        };
+        if waits || !self.steps.last().is_some_and(|step| fits(step, &family)) {
+            self.steps.push(Step { writes: Vec::new(), waits });
+        }
+        for write in family {
+            match self.steps.last_mut() {
+                Some(step) if step.writes.is_empty() || fits(step, std::slice::from_ref(&write)) => {
+                    step.writes.push(write);
+                }
+                _ => self.steps.push(Step { writes: vec![write], waits: false }),
+            }
+        }
+    }
+}
+
+/// Makes the live keys of a prefix equal to the old ones. `live` must be all keys of that prefix.
+pub(super) fn exact(old: &Items, live: &Items) -> Plan {
+    let mut plan = Plan::default();
+    for key in old.keys().chain(live.keys()).collect::<BTreeSet<_>>() {
+        let (then, now) = (old.get(key), live.get(key));
+        if then.or(now).is_some_and(|item| item.has_lease) {
+            *plan.transient.entry("keys with leases").or_default() += 1;
+        } else if then.zip(now).is_some_and(|(then, now)| then.bytes == now.bytes && !now.has_lease) {
+            plan.existing += 1;
+        } else {
+            let (value, revision) = (then.map(|it| it.bytes.clone()), now.map_or(0, |it| it.modified));
+            plan.add(vec![Write { key: key.clone(), value, revision }], false);
+        }
+    }
+    plan
+}
+
+/// What the API server needs in order to decode this value. A custom resource's version is checked against its
+/// definition instead.
+pub(super) fn encoding(selection: &Selection, key: &[u8], item: &Item) -> Option<String> {
+    match &item.value {
+        Value::Encrypted(name) => Some(format!("the encryption key {name}")),
+        Value::Object(it) if selection.definition_of(key).is_none() => {
+            Some(format!("the apiVersion {}", it.api_version))
+        }
+        Value::Object(_) | Value::Opaque => None,
+    }
+}
+
+/// Creates the old keys that do not exist. Besides the selected keys, `live` must have the namespaces, definitions,
+/// owners and volumes of the missing ones, all Services, and samples of their kinds.
+pub(super) fn missing(selection: &Selection, old: &Items, live: &Items, is_unverified: bool) -> Plan {
+    let mut planner = Planner { selection, old, live, wanted: BTreeMap::new(), plan: Plan::default() };
+    planner.choose();
+    let parents = planner.drop_orphans();
+    planner.check(is_unverified);
+    planner.order(&parents);
+    planner.plan
+}
+
+struct Planner<'a> {
+    selection: &'a Selection,
+    old: &'a Items,
+    live: &'a Items,
+    /// The keys to create.
+    wanted: BTreeMap<&'a Bytes, &'a Item>,
+    plan: Plan,
+}
+
+/// For each old key, the old keys of its owners.
+type Parents<'a> = BTreeMap<&'a Bytes, Vec<&'a Bytes>>;
+
+impl<'a> Planner<'a> {
+    /// Decides about each key, as far as its owners do not matter.
+    fn choose(&mut self) {
+        let Planner { selection, old, live, .. } = *self;
+        let services = live.iter().filter(|(key, _)| selection.place(key).kind == SERVICES);
+        let services = services.filter_map(|(_, item)| item.object());
+        let addresses: BTreeSet<_> = services.clone().flat_map(|it| &it.addresses).collect();
+        let ports: BTreeSet<_> = services.flat_map(|it| &it.node_ports).collect();
+        for (key, item) in old {
+            let is_taken = item.object().is_some_and(|it| {
+                it.addresses.iter().any(|it| addresses.contains(it))
+                    || it.node_ports.iter().any(|it| ports.contains(it))
+            });
+            let is_bare = !owners(item).iter().any(|owner| owner.is_controller);
+            if item.is_deleting() && selection.is_container(key) {
+                self.plan.refusals.insert(format!(
+                    "{} was being deleted at that moment already, and would be deleted again: find the position of \
+                     its change `deleting` with `etcd-adapter history`, and pass it as --at",
+                    printable(key)
+                ));
+            }
+            let skip = match (live.get(key), selection.transient_kind(key, item)) {
+                (None, Some("pods")) if is_bare => Skip::BarePod,
+                (None, Some(kind)) => {
+                    *self.plan.transient.entry(kind).or_default() += 1;
+                    continue;
+                }
+                (None, None) if item.is_deleting() => Skip::WasDeleting,
+                (None, None) if is_taken => Skip::AddressInUse,
+                (None, None) => {
+                    self.wanted.insert(key, item);
+                    continue;
+                }
+                (Some(now), None) if now.is_deleting() && !item.is_deleting() => Skip::StillDeleting,
+                (Some(now), None) if now.created != item.created && !now.is_same_object(item) => Skip::Replaced,
+                (Some(now), transient) => {
+                    self.plan.existing += 1;
+                    if transient.is_none() && now.created != item.created {
+                        self.plan.restored.insert(key.clone(), now.created);
+                    }
+                    continue;
+                }
+            };
+            self.plan.skipped.insert(key.clone(), skip);
+        }
+    }
+
+    /// Drops the objects that Kubernetes would delete again. The garbage collector keeps an object while any of its
+    /// owners exists. Objects that own each other stay, because nothing drops the first of them.
+    fn drop_orphans(&mut self) -> Parents<'a> {
+        let Planner { selection, old, live, .. } = *self;
+        let (then, now) = (Owners::among(selection, old), Owners::among(selection, live));
+        let parents: Parents<'a> = old.iter().map(|(key, item)| (key, then.of(key, item))).collect();
+        loop {
+            let why = |key: &Bytes, item: &Item| {
+                let has_owner = parents[key].iter().any(|owner| self.wanted.contains_key(owner))
+                    || now.of(key, item).iter().any(|owner| !live[*owner].is_deleting());
+                if selection.namespace_of(key).is_some_and(|namespace| self.future(&namespace).is_none()) {
+                    Some(Skip::NoNamespace)
+                } else if has_owner || owners(item).is_empty() {
+                    None
+                } else if owners(item).iter().all(|owner| owner.kind == "Pod") {
+                    Some(Skip::OfPod)
+                } else {
+                    Some(Skip::NoOwner)
+                }
+            };
+            let dropped: Vec<_> = self.wanted.iter().filter_map(|(key, item)| Some((*key, why(key, item)?))).collect();
+            if dropped.is_empty() {
+                break;
+            }
+            for (key, skip) in dropped {
+                self.wanted.remove(key);
+                self.plan.skipped.insert(key.clone(), skip);
+            }
+        }
+        self.plan.has_dependents = self.wanted.values().any(|item| !owners(item).is_empty())
+            || parents.values().flatten().any(|owner| self.wanted.contains_key(owner));
+        parents
+    }
+
+    /// What a key holds after the writes.
+    fn future(&self, key: &Bytes) -> Option<&'a Item> {
+        self.live.get(key).or_else(|| self.wanted.get(key).copied())
+    }
+
+    /// Finds the reasons to write nothing at all.
+    fn check(&mut self, is_unverified: bool) {
+        let Planner { selection, old, live, .. } = *self;
+        let mut containers: BTreeSet<Bytes> = old.keys().filter(|key| selection.is_container(key)).cloned().collect();
+        let known: BTreeSet<_> =
+            live.iter().map(|(key, item)| (selection.place(key).kind, encoding(selection, key, item))).collect();
+        // What an interrupted run has written does not count, so that the same command works again.
+        let inhabited: BTreeSet<_> =
+            live.keys().filter(|key| !old.contains_key(*key)).map(|key| selection.place(key).kind).collect();
+        let mut refusals = Vec::new();
+        for (key, item) in &self.wanted {
+            let kind = selection.place(key).kind;
+            if kind.is_empty() {
+                let is_kubernetes = matches!(item.value, Value::Encrypted(_));
+                if is_kubernetes || item.object().is_some_and(|it| !it.uid.is_empty()) {
+                    refusals
+                        .push("objects of Kubernetes lie outside --etcd-prefix: pass their API servers' prefix".into());
+                }
+                continue;
+            }
+            self.plan.opaque += usize::from(item.object().is_none());
+            if selection.volume_of(item).is_some_and(|volume| self.future(&volume).is_none()) {
+                self.plan.without_volume.push((*key).clone());
+            }
+            containers.extend(selection.namespace_of(key));
+            if let Some(definition) = selection.definition_of(key) {
+                let version = item.object().and_then(|it| Some(it.api_version.split_once('/')?.1.to_owned()));
+                let (name, found) = (printable(&definition), self.future(&definition));
+                match (found.map(Item::object), version) {
+                    (None, _) => refusals.push(format!("the definition of {kind} is missing: add the key {name}")),
+                    (Some(Some(it)), Some(version)) if !it.versions.contains(&version) => refusals.push(format!(
+                        "objects are stored in the version {version}, which {name} no longer has: add that version to \
+                         the definition first"
+                    )),
+                    _ => {}
+                }
+                containers.insert(definition);
+            }
+            let needed = encoding(selection, key, item);
+            if let Some(needed) = needed.as_ref().filter(|_| !known.contains(&(kind, needed.clone()))) {
+                let risk = "and one value that the API servers cannot decode breaks all lists of its kind";
+                if inhabited.contains(kind) {
+                    refusals.push(format!(
+                        "no live value of {kind} has {needed}, {risk}: let the API servers write one such value first"
+                    ));
+                } else if !is_unverified {
+                    refusals.push(format!(
+                        "there is no live value of {kind} to show that {needed} still works, {risk}: add --unverified \
+                         if Kubernetes' version and encryption keys have not changed since"
+                    ));
+                }
+            }
+        }
+        let terminating = containers.iter().filter(|key| live.get(*key).is_some_and(Item::is_deleting));
+        refusals
+            .extend(terminating.map(|key| format!("{} is still terminating: wait until it is gone", printable(key))));
+        self.plan.refusals.extend(refusals);
+    }
+
+    /// Packs the families into Txns: definitions, namespaces, service accounts, other objects, and opaque values.
+    fn order(&mut self, parents: &Parents<'a>) {
+        let selection = self.selection;
+        let keys: Vec<&Bytes> = self.wanted.keys().copied().collect();
+        let index = |key: &Bytes| keys.binary_search(&key).ok();
+        let (mut ranks, mut edges) = (Vec::new(), Vec::new());
+        for (number, key) in keys.iter().enumerate() {
+            let place = selection.place(key);
+            let namespace = selection.namespace_of(key).filter(|_| WITH_NAMESPACE.contains(&(place.kind, place.name)));
+            let namespace = namespace.and_then(|namespace| index(&namespace));
+            let owners = parents[key].iter().filter_map(|owner| index(owner));
+            edges.extend(owners.chain(namespace).map(|owner| (owner, number)));
+            ranks.push(match place.kind {
+                DEFINITIONS => Rank::Definition,
+                NAMESPACES => Rank::Namespace,
+                _ if namespace.is_some() => Rank::Namespace,
+                _ if self.wanted[key].object().is_none() => Rank::Opaque,
+                "serviceaccounts" => Rank::Account,
+                _ => Rank::Object,
+            });
+        }
+        let mut families = families(keys.len(), &edges);
+        let rank = |family: &Vec<usize>| {
+            let ranks = family.iter().map(|member| ranks[*member]);
+            ranks.clone().filter(|rank| *rank <= Rank::Namespace).min().or(ranks.max())
+        };
+        families.sort_by_cached_key(rank);
+        let mut previous = None;
+        for family in families {
+            let waits = previous == Some(Rank::Definition) && rank(&family) != previous;
+            previous = rank(&family);
+            let write = |key: &Bytes| Write { key: key.clone(), value: Some(self.old[key].bytes.clone()), revision: 0 };
+            let writes = family.iter().map(|member| write(keys[*member])).collect();
+            self.plan.add(writes, waits);
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Rank {
+    Definition,
+    Namespace,
+    /// A controller deletes a token's Secret if its service account does not exist.
+    Account,
+    Object,
+    /// These come last, because any other object may be their owner.
+    Opaque,
+}
+
+/// The connected components of a graph whose edges lead from owners to dependents. Within each, owners come first, and
+/// the members of cycles come last, with their dependents.
+fn families(count: usize, edges: &[(usize, usize)]) -> Vec<Vec<usize>> {
+    let (mut dependents, mut relatives) = (vec![Vec::new(); count], vec![Vec::new(); count]);
+    let mut waiting = vec![0usize; count];
+    for &(owner, dependent) in edges {
+        dependents[owner].push(dependent);
+        relatives[owner].push(dependent);
+        relatives[dependent].push(owner);
+        waiting[dependent] += 1;
+    }
+    let mut turns = vec![usize::MAX; count];
+    let (mut ready, mut turn): (Vec<_>, _) = ((0..count).filter(|node| waiting[*node] == 0).collect(), 0);
+    while let Some(&node) = ready.get(turn) {
+        turns[node] = turn;
+        turn += 1;
+        for &dependent in &dependents[node] {
+            waiting[dependent] -= 1;
+            ready.extend((waiting[dependent] == 0).then_some(dependent));
+        }
+    }
+    let (mut is_seen, mut families) = (vec![false; count], Vec::new());
+    for first in 0..count {
+        let (mut family, mut next) = (Vec::new(), vec![first]);
+        while let Some(node) = next.pop() {
+            if !std::mem::replace(&mut is_seen[node], true) {
+                family.push(node);
+                next.extend(&relatives[node]);
+            }
+        }
+        family.sort_by_key(|node| turns[*node]);
+        families.extend((!family.is_empty()).then_some(family));
+    }
+    families
+}
+
+pub(super) fn owners(item: &Item) -> &[Owner] {
+    item.object().map_or(&[], |object| &object.owners)
+}
+
+/// Finds the keys that owner references lead to.
+struct Owners<'a> {
+    selection: &'a Selection,
+    /// By `NAMESPACE/NAME`.
+    by_name: BTreeMap<String, Vec<(&'a Bytes, &'a Item)>>,
+}
+
+impl<'a> Owners<'a> {
+    fn among(selection: &'a Selection, items: &'a Items) -> Owners<'a> {
+        let mut by_name: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for (key, item) in items {
+            let place = selection.place(key);
+            by_name.entry(format!("{}/{}", place.namespace, place.name)).or_default().push((key, item));
+        }
+        Owners { selection, by_name }
+    }
+
+    fn of(&self, key: &[u8], item: &Item) -> Vec<&'a Bytes> {
+        let mut found = Vec::new();
+        let namespaces = BTreeSet::from(["", self.selection.place(key).namespace]);
+        for owner in owners(item) {
+            // An opaque value hides its UID, so compare the kind with the resource, which is its plural.
+            let stem = owner.kind.to_lowercase();
+            let is_owner = |(key, item): &&(&Bytes, &Item)| match item.object() {
+                Some(object) => object.uid == owner.uid,
+                None => {
+                    let resource = self.selection.place(key).kind.rsplit('/').next().unwrap_or_default();
+                    resource.starts_with(stem.trim_end_matches('y'))
+                }
+            };
+            let named =
+                namespaces.iter().filter_map(|namespace| self.by_name.get(&format!("{namespace}/{}", owner.name)));
+            found.extend(named.flatten().filter(is_owner).map(|(key, _)| *key));
+        }
+        found
+    }
+}

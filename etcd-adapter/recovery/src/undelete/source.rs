@@ -1,0 +1,188 @@
+//! The past that a running journal or an archive still holds, and replays of it.
+
+use std::sync::Arc;
+
+use anyhow::{Context, ensure};
+use etcd_replica::env::Env;
+use futures::StreamExt;
+use journal_client::{Description, ReadJournal};
+use proto::Position;
+
+use crate::archive::as_of::AsOf;
+use crate::archive::journal::{ArchivedJournal, bounds};
+use crate::archive::moment::{End, Moment, end_in_archive, end_in_journal, time};
+use crate::archive::store::{Archive, Contents, Timeline};
+use crate::restore::{named_or_chosen, restore};
+use crate::transfer::Content;
+
+/// One journal's past, as it was when the source was opened.
+pub struct Source {
+    kept: Kept,
+    pub description: Description,
+    /// The positions after which a replay can begin and reach `end`, oldest first.
+    bases: Vec<Position>,
+    pub end: End,
+    /// The periods whose moments can be read, in milliseconds since 1970. An archive with gaps has several.
+    periods: Vec<(u64, u64)>,
+}
+
+enum Kept {
+    Journal(Arc<dyn ReadJournal>),
+    Archive(Archive, Timeline, Contents),
+}
+
+/// The part of a source that a replay shows.
+#[derive(Clone, Copy)]
+pub struct Window {
+    base: Position,
+    /// Where the changes of interest begin. The replay may begin earlier.
+    pub start: End,
+}
+
+impl Source {
+    pub async fn of_journal(journal: Arc<dyn ReadJournal>) -> anyhow::Result<Source> {
+        let end = end_in_journal(&*journal, Moment::Newest).await?;
+        let (description, start) = (journal.describe().await?, bounds(&*journal).await?.start);
+        let checkpoints = description.checkpoints.iter().filter_map(|it| Some(it.registered?.position));
+        let mut bases: Vec<_> = checkpoints.chain([Position::NONE]).collect();
+        bases.retain(|base| (start..=end.until).contains(&base.next()));
+        bases.sort();
+        let oldest = bases.first().context("the journal has no checkpoint from which its entries can be replayed")?;
+        let periods = time_at(&*journal, oldest.next(), end.until).await?.zip(end.time_ms).into_iter().collect();
+        Ok(Source { kept: Kept::Journal(journal), description, bases, end, periods })
+    }
+
+    /// Without a `timeline`, takes the one that a restore of the journal `name` at this moment would take.
+    pub async fn of_archive(
+        archive: Archive,
+        timeline: Option<&str>,
+        name: Option<&str>,
+        moment: Moment,
+    ) -> anyhow::Result<Source> {
+        let (timeline, contents) = named_or_chosen(&archive, timeline, name, moment).await?;
+        let end = end_in_archive(&archive, &contents, Moment::Newest).await?;
+        let (_, description) = ArchivedJournal::after(&archive, timeline, end.until..end.until, end.until).await?;
+        let bases = contents.bases_before(end.until).collect();
+        let periods = contents.stretches().iter().map(|stretch| (stretch.from_ms, stretch.to_ms)).collect();
+        Ok(Source { kept: Kept::Archive(archive, timeline, contents), description, bases, end, periods })
+    }
+
+    /// The timeline of an archive. A position means a moment only together with it.
+    pub fn timeline(&self) -> Option<Timeline> {
+        if let Kept::Archive(_, timeline, _) = &self.kept { Some(*timeline) } else { None }
+    }
+
+    /// Says how far back this source goes, and where else to look.
+    pub fn reach(&self) -> String {
+        let periods: Vec<_> =
+            self.periods.iter().map(|(from, to)| format!("{} to {}", time(*from), time(*to))).collect();
+        let periods = if periods.is_empty() { "no moment".into() } else { format!("{} UTC", periods.join(", and ")) };
+        let is_restored = self.description.generation > 0;
+        let (source, advice) = match (&self.kept, is_restored) {
+            (Kept::Journal(_), false) => ("journal", " For earlier moments, name an archive with --from."),
+            (Kept::Journal(_), true) => (
+                "journal",
+                " For earlier moments, name an archive with --from, or the journal that a restore has closed, as \
+                 `--from journal:NAME`.",
+            ),
+            (Kept::Archive(..), false) => ("archive", ""),
+            (Kept::Archive(..), true) => ("archive", " For moments before its restore, pass --timeline."),
+        };
+        format!("The {source} holds {periods}, up to position {}.{advice}", self.end.until)
+    }
+
+    /// Finds a moment, and fails unless the state at exactly that moment can be read.
+    pub async fn find(&self, moment: Moment) -> anyhow::Result<End> {
+        let lacks = || format!("{moment} is trimmed, in a gap, or not recorded yet. {}", self.reach());
+        // The search for a time would silently end at the last entry before a gap, or at the last entry of all.
+        let is_held = match moment {
+            Moment::Time(time_ms) => self.periods.iter().any(|(from, to)| (*from..=*to).contains(&time_ms)),
+            Moment::Position(position) => self.has_base_for(position) && position <= self.end.until,
+            Moment::Newest => true,
+        };
+        ensure!(is_held, lacks());
+        let end = self.search(moment).await.with_context(lacks)?;
+        ensure!(self.has_base_for(end.until), lacks());
+        Ok(end)
+    }
+
+    fn has_base_for(&self, until: Position) -> bool {
+        match &self.kept {
+            Kept::Journal(_) => self.bases.iter().any(|base| *base < until),
+            Kept::Archive(_, _, contents) => contents.bases_before(until).next().is_some(),
+        }
+    }
+
+    async fn search(&self, moment: Moment) -> anyhow::Result<End> {
+        match &self.kept {
+            Kept::Journal(journal) => end_in_journal(&**journal, moment).await,
+            Kept::Archive(archive, _, contents) => end_in_archive(archive, contents, moment).await,
+        }
+    }
+
+    /// The changes from `since` to the end, or as many of them as follow each other without a gap. The default is all
+    /// of a journal, and an archive since its second-newest checkpoint, because an archive may hold weeks.
+    pub async fn window(&self, since: Option<Moment>) -> anyhow::Result<Window> {
+        let lacks = || format!("the newest entries have no checkpoint before them yet. {}", self.reach());
+        let oldest = *self.bases.first().with_context(lacks)?;
+        let earliest_ms = self.periods.last().map_or(u64::MAX, |(from, _)| *from);
+        let start = match since {
+            None if self.timeline().is_some() => self.bases.iter().rev().nth(1).unwrap_or(&oldest).next(),
+            Some(Moment::Position(position)) => position.min(self.end.until),
+            Some(Moment::Time(time_ms)) if time_ms > earliest_ms => self.search(Moment::Time(time_ms)).await?.until,
+            _ => oldest.next(),
+        };
+        let until = start.max(oldest.next());
+        let base = self.bases.iter().copied().rfind(|base| *base < until).unwrap_or(oldest);
+        let time_ms = time_at(&*self.cut(Some(base), self.end.until).await?, until, self.end.until).await?;
+        Ok(Window { base, start: End { until, time_ms } })
+    }
+
+    /// Replays up to a moment from its newest checkpoint.
+    pub(super) async fn state_at(&self, end: End, env: &Env) -> anyhow::Result<Content> {
+        self.replay(None, end.until, env).await
+    }
+
+    /// Replays a window, and returns the state at the source's end.
+    pub(super) async fn replay_window(&self, window: Window, env: &Env) -> anyhow::Result<Content> {
+        self.replay(Some(window.base), self.end.until, env).await
+    }
+
+    async fn replay(&self, base: Option<Position>, until: Position, env: &Env) -> anyhow::Result<Content> {
+        let replayed = restore(self.cut(base, until).await?, &self.description, env).await;
+        if let (Err(_), Kept::Journal(journal)) = (&replayed, &self.kept)
+            && bounds(&**journal).await.is_ok_and(|now| self.bases.first().is_some_and(|it| now.start > it.next()))
+        {
+            return replayed.context("the journal was trimmed during the replay: try again, or use an archive");
+        }
+        replayed
+    }
+
+    /// The entries before `until`, as a journal whose replay begins after `base`.
+    async fn cut(&self, base: Option<Position>, until: Position) -> anyhow::Result<Arc<dyn ReadJournal>> {
+        Ok(match (&self.kept, base) {
+            (Kept::Journal(journal), _) => {
+                Arc::new(AsOf::new(journal.clone(), until).await?.with_base(base.unwrap_or(until)))
+            }
+            (Kept::Archive(archive, timeline, _), Some(base)) => {
+                Arc::new(ArchivedJournal::after(archive, *timeline, base..base.next(), until).await?.0)
+            }
+            (Kept::Archive(archive, timeline, _), None) => {
+                Arc::new(ArchivedJournal::open(archive, *timeline, until).await?.0)
+            }
+        })
+    }
+}
+
+/// The time of the first entry at or after `from`, unless there is none before `until`.
+async fn time_at(journal: &dyn ReadJournal, mut from: Position, until: Position) -> anyhow::Result<Option<u64>> {
+    let mut runs = journal.tail(from).await?;
+    while from < until {
+        let run = runs.next().await.context("the stream of the journal's entries ended early")??;
+        if let Some(entry) = run.entries.first() {
+            return Ok(Some(entry.time_ms));
+        }
+        from = run.to;
+    }
+    Ok(None)
+}
