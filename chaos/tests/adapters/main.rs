@@ -25,3 +25,4 @@ mod space;
 mod support;
 mod terminal;
 mod tier_check;
+mod undelete;

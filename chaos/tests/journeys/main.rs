@@ -7,3 +7,4 @@
 mod members;
 mod ports;
 mod separate;
+mod undelete;

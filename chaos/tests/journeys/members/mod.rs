@@ -8,6 +8,8 @@ use control_plane::{ControlPlane, Programs, page};
 use local_cluster::Written;
 use local_cluster::installed::{RELEASE, Shell, Site};
 
+use crate::undelete::Undeletes;
+
 #[tokio::test]
 async fn members_work_as_their_pages_say() {
     let Some(programs) = Programs::install() else { return };
@@ -25,7 +27,10 @@ async fn members_work_as_their_pages_say() {
     let cluster = &journey.cluster;
     let writer = cluster.record().await;
     journey.archive().await;
+    cluster.on_all(&page("alerts").block("Members", "listen-metrics-urls")).await;
+    let undeletes = Undeletes::begin(&journey.operator.replacing("etcd-adapter ", "etcd ")).await;
     journey.scrape_the_metrics().await;
+    undeletes.finish().await;
     journey.upgrade().await;
     let before = writer.check(&cluster.servers).await.unwrap();
 
@@ -72,7 +77,6 @@ impl Journey {
     /// A real Prometheus gets the page's jobs and the shipped rules.
     async fn scrape_the_metrics(&self) {
         let (alerts, operator) = (page("alerts"), &self.operator);
-        self.cluster.on_all(&alerts.block("Members", "listen-metrics-urls")).await;
         let jobs = alerts.block("Members", "scrape_configs");
         let prometheus = format!(
             "cat >prometheus.yaml <<END

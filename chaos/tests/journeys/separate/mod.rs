@@ -15,6 +15,8 @@ mod upgrade;
 use local_cluster::installed::{DocPage, Machine, Shell, Site};
 use local_cluster::{CertificateFiles, Recorder, Server, Workload, Written, peer};
 
+use crate::undelete::Undeletes;
+
 /// Limit on the commands of a procedure for a bad day, including the one that sets up the shell.
 const COMMANDS_MAX: usize = 5;
 /// The prefix of the keys that the test writes by hand. Each is one letter.
@@ -31,8 +33,10 @@ async fn the_separate_shape_works_as_its_pages_say() {
     journey.enable_users().await;
     let routine = async {
         journey.back_up().await;
+        let undeletes = Undeletes::begin(&journey.operator_on(0)).await;
         journey.scrape_the_metrics().await;
         journey.upgrade().await;
+        undeletes.finish().await;
     };
     // This step only waits for a timeout, so it runs beside the others.
     tokio::join!(journey.a_restore_without_nodes_says_what_to_do(), routine);
