@@ -32,7 +32,7 @@ pub struct Plan {
     pub restart_bytes: u64,
     /// Duration of the load that measures disk usage while checkpoints are written.
     pub write_minutes: u64,
-    /// Size and length of the figures `large_*`, in percent. Less than 100 is for a rehearsal.
+    /// Size and length of the figures `large_*` and `undelete`, in percent. Less than 100 is for a rehearsal.
     pub large_percent: u32,
 }
 

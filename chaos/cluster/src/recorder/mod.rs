@@ -200,6 +200,11 @@ impl Written {
         self.shared.history.lock().puts.iter().filter(|put| put.is_acknowledged()).count()
     }
 
+    /// The number of puts that were refused, or got no answer.
+    pub fn failed(&self) -> usize {
+        self.shared.history.lock().puts.iter().filter(|put| !put.is_acknowledged()).count()
+    }
+
     /// The longest time between two acknowledgements, of whichever clients.
     pub fn longest_pause(&self) -> Duration {
         let history = self.shared.history.lock();

@@ -16,6 +16,7 @@ pub(super) mod scene;
 mod snapshot;
 mod tiers;
 mod tool;
+mod undelete;
 mod zones;
 
 pub use scene::closed_loop;
@@ -76,6 +77,10 @@ pub async fn measure(plan: &Plan, table: &mut Table) {
     if plan.wants(&recover::NAMES) {
         let result = recover::measure(plan, table).await;
         table.record_part("a recovery", result);
+    }
+    if plan.wants(&undelete::NAMES) {
+        let result = undelete::measure(plan, table).await;
+        table.record_part("an undelete", result);
     }
     if plan.wants(&snapshot::NAMES) {
         let result = snapshot::measure(plan, table).await;
