@@ -35,8 +35,8 @@ async fn the_separate_shape_works_as_its_pages_say() {
         journey.back_up().await;
         let undeletes = Undeletes::begin(&journey.operator_on(0)).await;
         journey.scrape_the_metrics().await;
-        journey.upgrade().await;
         undeletes.finish().await;
+        journey.upgrade().await;
     };
     // This step only waits for a timeout, so it runs beside the others.
     tokio::join!(journey.a_restore_without_nodes_says_what_to_do(), routine);
