@@ -30,7 +30,7 @@ that wrote a value. Only Kubernetes' audit log names the person, and the client 
 Examples:
   etcd-adapter history --namespace shop --deleted --journal-endpoints 10.0.0.1:7400
   etcd-adapter history --from s3://backup/prod --since '2 days ago' /registry/configmaps/shop/
-  etcd-adapter history --from s3://backup/prod --values versions --json /registry/configmaps/shop/settings")]
+  etcd-adapter history --from s3://backup/prod --values old --json /registry/configmaps/shop/web")]
 pub struct Args {
     #[command(flatten)]
     scope: Scope,

@@ -32,7 +32,7 @@ a plan that needs --yes, and 1 for a refusal or a partial result.
 Examples:
   etcd-adapter undelete --namespace shop --journal-endpoints 10.0.0.1:7400
   etcd-adapter undelete --namespace shop --journal-endpoints 10.0.0.1:7400 --at 88120 --yes
-  etcd-adapter undelete --from s3://backup/prod --definition widgets.example.com --since '2 days ago'
+  etcd-adapter undelete --from s3://backup/prod --definition widgets.example.com
   etcd-adapter undelete --from s3://backup/prod --exact /acme/ --at 'yesterday 14:03'")]
 pub struct Args {
     #[command(flatten)]
