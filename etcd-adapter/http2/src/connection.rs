@@ -64,6 +64,8 @@ pub struct Connection<I, A: Handler> {
     /// Timer for the next keepalive check, or for the deadline of a ping or of the close.
     timer: Pin<Box<Sleep>>,
     purpose: TimerPurpose,
+    /// Timer for the answer to a bandwidth ping that the session holds back.
+    answer_timer: Pin<Box<Sleep>>,
     last_read: Instant,
     interval: Duration,
     timeout: Duration,
@@ -97,6 +99,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin, A: Handler> Connection<I, A> {
             stopped: false,
             timer: Box::pin(sleep_until(now + transport.keepalive_interval.min(CALLS_INTERVAL))),
             purpose: TimerPurpose::Silence,
+            answer_timer: Box::pin(sleep_until(now)),
             last_read: now,
             interval: transport.keepalive_interval,
             timeout: transport.keepalive_timeout,
@@ -167,6 +170,18 @@ impl<I: AsyncRead + AsyncWrite + Unpin, A: Handler> Connection<I, A> {
         Poll::Pending
     }
 
+    /// Answers a bandwidth ping once its answer is due. Not after the session has ended, because the socket may then be
+    /// closed for writing.
+    fn poll_bandwidth_ping(&mut self, context: &mut Context<'_>) {
+        let Some(due) = self.session.bandwidth_ping.due.filter(|_| !self.session.is_finished()) else { return };
+        if self.answer_timer.deadline() != due {
+            self.answer_timer.as_mut().reset(due);
+        }
+        if self.answer_timer.as_mut().poll(context).is_ready() {
+            self.session.bandwidth_ping.answer(&mut self.session.out);
+        }
+    }
+
     /// Whether the client has been silent for so long that it must get a ping.
     fn is_silent(&self, now: Instant) -> bool {
         let silent = now.duration_since(self.last_read);
@@ -226,6 +241,7 @@ impl<I: AsyncRead + AsyncWrite + Unpin, A: Handler> Future for Connection<I, A> 
                 }
             }
             this.poll_timer(context)?;
+            this.poll_bandwidth_ping(context);
             let full = this.session.is_output_full();
             let written = this.poll_write(context)?.is_ready();
             if written && this.session.is_finished() {

@@ -197,6 +197,7 @@ impl<A: Handler> Session<A> {
             return self.send(slot);
         }
         self.send_window -= length;
+        self.bandwidth_ping.sent_bytes += message.len();
         frame::write_header(kind::DATA, 0, id, message.len(), &mut self.out);
         self.out.extend_from_slice(&message);
         frame::write_header(kind::HEADERS, flag::END_HEADERS | flag::END_STREAM, id, GRPC_OK.len(), &mut self.out);
@@ -246,6 +247,7 @@ impl<A: Handler> Session<A> {
                 self.parked += stream.parked();
                 stream.credit -= length as i64;
                 self.send_window -= length as i64;
+                self.bandwidth_ping.sent_bytes += length;
                 if let Some(held) = &stream.held {
                     held.sending().sent(length);
                 }

@@ -24,7 +24,7 @@ use super::streams::{Stream, Streams, Work};
 use super::wakes::{Flag, SlotWake, Wakes};
 use super::{Handler, hpack};
 use crate::memory::{Account, Charge};
-use pace::{Pings, Rate, Round};
+use pace::{BandwidthPing, Pings, Rate, Round};
 use requests::Block;
 use windows::{CONNECTION_WINDOW, STREAM_WINDOW};
 
@@ -103,6 +103,7 @@ pub struct Session<A: Handler> {
     /// stream id at that time. Resets of streams up to that id are exempt from the rate limit.
     mass_cancel: Option<(Instant, u32)>,
     pub(super) pings: Pings,
+    pub(super) bandwidth_ping: BandwidthPing,
     pub(super) round: Round,
     /// Number of ready streams to poll before reading from the socket again. At most the length of `ready`.
     polls_before_read: usize,
@@ -195,6 +196,7 @@ impl<A: Handler> Session<A> {
             resets: Rate::new(STALL_SECONDS),
             mass_cancel: None,
             pings: Pings::new(pings_every),
+            bandwidth_ping: BandwidthPing::default(),
             round: Round::begin(),
             polls_before_read: 0,
             request_bytes: 0,
@@ -333,6 +335,7 @@ impl<A: Handler> Session<A> {
             done = true;
         }
         self.send_waiting();
+        self.bandwidth_ping.answer_if_much_was_sent(&mut self.out);
         // Update the account first, because the next steps check the connection's share.
         self.update_account();
         self.resume_paused();
@@ -366,6 +369,7 @@ impl<A: Handler> Session<A> {
         self.streams.clear();
         self.waiting.clear();
         self.admission = None;
+        self.bandwidth_ping.due = None;
         self.paused.clear();
         (self.polls_before_read, self.request_bytes, self.admitted_bytes) = (0, 0, 0);
         (self.bodies, self.unsent, self.parked) = (0, 0, 0);
@@ -503,7 +507,13 @@ impl<A: Handler> Session<A> {
     fn on_ping(&mut self, header: Header, payload: &[u8]) -> Result<(), FrameError> {
         let Ok(payload) = <[u8; 8]>::try_from(payload) else { return Err(Reason::FrameSize.into()) };
         if !header.has(flag::ACK) {
-            frame::write_ping(flag::ACK, payload, &mut self.out);
+            // Pings are answered in their order, so at most one answer is held back.
+            self.bandwidth_ping.answer(&mut self.out);
+            if payload == BandwidthPing::PAYLOAD {
+                self.bandwidth_ping.hold();
+            } else {
+                frame::write_ping(flag::ACK, payload, &mut self.out);
+            }
             self.pings.count();
             if self.pings.are_too_many() {
                 return Err(Reason::EnhanceYourCalm.into());

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::frame;
+
 /// Length of a time slice ([`Round`]), after which other connections on the thread get their turn. With a shorter
 /// slice, a brief preemption of the thread could end the slice early, and so split a batch of responses into several
 /// writes.
@@ -15,6 +17,12 @@ const CLOCK_STEPS_MAX: usize = 16;
 const SECOND: Duration = Duration::from_secs(1);
 /// Number of consecutive too-early pings that a client may send before it is disconnected.
 const EARLY_MAX: usize = 2;
+/// Longest time for which the answer to a bandwidth ping is held back.
+const HOLD_MAX: Duration = Duration::from_millis(100);
+/// The answer to a bandwidth ping is due once this many bytes of responses were sent since the last answer. The client
+/// enlarges its windows only if it receives two thirds of a window between two answers, and a window has at least
+/// 64 KiB. So no answer that could enlarge a window is held back.
+const HOLD_BYTES_MAX: usize = 32 << 10;
 
 /// One time slice of a session: the work that it has done since it last yielded to other connections.
 pub(crate) struct Round {
@@ -102,6 +110,39 @@ impl Pings {
 
     pub(super) fn are_too_many(&self) -> bool {
         self.early > EARLY_MAX
+    }
+}
+
+/// The ping with which gRPC's Go client estimates the bandwidth-delay product (BDP). The client sends one as soon as it
+/// receives data and its last one is answered, so prompt answers would double the messages of small calls. The answer
+/// is therefore held back. No call waits for it, and keepalive pings have another payload.
+#[derive(Default)]
+pub(crate) struct BandwidthPing {
+    /// When the answer that is held back is due.
+    pub(crate) due: Option<Instant>,
+    /// Bytes of responses that were sent since the last answer.
+    pub(crate) sent_bytes: usize,
+}
+
+impl BandwidthPing {
+    pub(crate) const PAYLOAD: [u8; 8] = [2, 4, 16, 16, 9, 14, 7, 7];
+
+    pub(super) fn hold(&mut self) {
+        self.due = Some(Instant::now() + HOLD_MAX);
+    }
+
+    /// Writes the answer that is held back, if there is one.
+    pub(crate) fn answer(&mut self, out: &mut Vec<u8>) {
+        if self.due.take().is_some() {
+            frame::write_ping(frame::flag::ACK, Self::PAYLOAD, out);
+            self.sent_bytes = 0;
+        }
+    }
+
+    pub(super) fn answer_if_much_was_sent(&mut self, out: &mut Vec<u8>) {
+        if self.sent_bytes >= HOLD_BYTES_MAX {
+            self.answer(out);
+        }
     }
 }
 

@@ -19,6 +19,38 @@ async fn a_client_that_does_not_answer_a_ping_is_disconnected() {
     assert!(began.elapsed().as_secs() <= 31, "{:?}", began.elapsed());
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_bandwidth_ping_is_answered_late_unless_much_is_sent() {
+    const BANDWIDTH: [u8; 8] = [2, 4, 16, 16, 9, 14, 7, 7];
+    let mut client = Client::new().await;
+    let answered_after = async |client: &mut Client, expected: [u8; 8]| {
+        let began = tokio::time::Instant::now();
+        let (header, payload) = client.receive().await;
+        assert_eq!((header.kind, header.flags, &payload[..]), (kind::PING, flag::ACK, &expected[..]));
+        began.elapsed().as_millis()
+    };
+    client.write(kind::PING, 0, 0, &BANDWIDTH);
+    client.write_call(1, "/Echo", b"small");
+    client.send().await;
+    client.assert_answered(1, b"small").await;
+    assert!((100..=101).contains(&answered_after(&mut client, BANDWIDTH).await));
+
+    // The client may need a larger window for these responses.
+    client.write(kind::PING, 0, 0, &BANDWIDTH);
+    for stream in [3, 5, 7] {
+        client.write_call(stream, "/Echo", &[7; 12_000]);
+        client.send().await;
+        client.assert_answered(stream, &[7; 12_000]).await;
+    }
+    assert_eq!(answered_after(&mut client, BANDWIDTH).await, 0);
+
+    // No other ping waits, and none is overtaken.
+    client.write(kind::PING, 0, 0, &BANDWIDTH);
+    client.write(kind::PING, 0, 0, &[0; 8]);
+    client.send().await;
+    assert_eq!(answered_after(&mut client, BANDWIDTH).await + answered_after(&mut client, [0; 8]).await, 0);
+}
+
 /// A silent client with a call in progress is pinged early, whatever the keepalive interval. Otherwise a vanished
 /// client would keep its place in the wait queue of an etcd lock.
 #[tokio::test(start_paused = true)]
