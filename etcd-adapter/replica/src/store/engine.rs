@@ -85,6 +85,10 @@ pub(super) trait Engine: Send + Sync {
     /// Before an error, `visitor` may have been called for some of the rows.
     fn visit(&self, places: &[At], visitor: &mut dyn FnMut(usize, RowRef<'_>)) -> Result<(), StoreError>;
     fn scan(&self, from: At, to: At, rows_max: usize, bytes_max: usize) -> Result<Vec<Row>, StoreError>;
+    /// How many threads may share one long read. With 1, no thread is started for a read, as the simulation requires.
+    fn read_threads(&self) -> usize {
+        1
+    }
     fn records(&self) -> Result<Vec<(Vec<u8>, Bytes)>, StoreError>;
     /// Takes a snapshot, which lasts until the returned value is dropped. The caller must ensure that nothing is
     /// written during the call.

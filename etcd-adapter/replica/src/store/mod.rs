@@ -19,6 +19,7 @@
 
 mod engine;
 mod exit;
+mod load;
 mod memory;
 mod regions;
 mod rocks;
@@ -184,17 +185,11 @@ impl Store {
         }
         // Skip the rows above the revision that the records name. They belong to a batch whose records were lost, so
         // that batch never took effect.
-        let end = At::end_of(restore.revision());
-        let (mut from, mut regions) = (At::default(), Regions::default());
-        loop {
-            let rows = self.scan(from, end, 4096, 4 << 20)?;
-            let Some(last) = rows.last() else { break };
-            from = At { main: last.at.main, sub: last.at.sub + 1 };
-            for row in &rows {
-                restore.row(row)?;
-            }
-            regions.add(&rows);
-        }
+        let (pieces, mut regions) = (load::pieces(&*self.engine, restore.revision()), Regions::default());
+        load::each_version(&*self.engine, &pieces, self.read_threads(), |key, version| {
+            regions.count_row(version.at.main, row_bytes(key.len(), version.size as usize), version.is_tombstone());
+            Ok(restore.version(key, version)?)
+        })?;
         self.sweeps.loaded(regions);
         Ok(Some((origin, restore.finish()?)))
     }
@@ -243,6 +238,11 @@ impl Store {
     /// the rows that were dropped already.
     pub fn scan(&self, from: At, to: At, rows_max: usize, bytes_max: usize) -> Result<Vec<Row>, StoreError> {
         self.engine.scan(from, to, rows_max, bytes_max)
+    }
+
+    /// How many threads may share one long read. It is 1 for a store in memory, so the simulation stays deterministic.
+    pub fn read_threads(&self) -> usize {
+        self.engine.read_threads()
     }
 
     /// A snapshot of the present content, which later writes and compactions do not change. It lasts until the

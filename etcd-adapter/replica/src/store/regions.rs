@@ -71,17 +71,21 @@ impl Regions {
     /// Counts rows that were written. They must not be older than those counted before.
     pub fn add(&mut self, rows: &[Row]) {
         for row in rows {
-            let begins = |last: &Region| row.at.main >= self.end && (self.is_sealed || last.bytes >= REGION_BYTES);
-            if self.all.last().is_none_or(begins) {
-                self.all.push(Region { first: self.end, ..Region::default() });
-                self.is_sealed = false;
-            }
-            self.end = self.end.max(row.at.main.saturating_add(1));
-            let Some(last) = self.all.last_mut() else { continue };
-            let bytes = row_bytes(row.key.len(), row.value.len());
-            last.bytes += bytes;
-            last.tombstones += if row.is_tombstone() { bytes } else { 0 };
+            self.count_row(row.at.main, row_bytes(row.key.len(), row.value.len()), row.is_tombstone());
         }
+    }
+
+    /// Counts one row, which has these [`row_bytes`].
+    pub fn count_row(&mut self, revision: Revision, bytes: u64, is_tombstone: bool) {
+        let begins = |last: &Region| revision >= self.end && (self.is_sealed || last.bytes >= REGION_BYTES);
+        if self.all.last().is_none_or(begins) {
+            self.all.push(Region { first: self.end, ..Region::default() });
+            self.is_sealed = false;
+        }
+        self.end = self.end.max(revision.saturating_add(1));
+        let Some(last) = self.all.last_mut() else { return };
+        last.bytes += bytes;
+        last.tombstones += if is_tombstone { bytes } else { 0 };
     }
 
     /// Ends the last region, and returns a copy that later writes do not change.

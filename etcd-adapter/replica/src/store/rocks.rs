@@ -62,6 +62,9 @@ const LOOKUPS: usize = 32;
 /// Bytes of a block in the files of a bulk load, before compression. Every lookup decompresses one block. With LZ4, a
 /// block of this size takes about as long as the 4 KiB of the other files take with Zstd.
 const APPENDED_BLOCK_BYTES: usize = 16 << 10;
+/// Maximum number of threads that share one long read. More would gain little, because one thread must still take all
+/// their results, and encode them or insert them into the index.
+const READ_THREADS_MAX: usize = 4;
 
 pub struct Rocks {
     db: Database,
@@ -320,6 +323,10 @@ impl Engine for Rocks {
             return Ok(Vec::new());
         }
         read_rows(&mut self.cursor(from, to), rows_max, bytes_max)
+    }
+
+    fn read_threads(&self) -> usize {
+        std::thread::available_parallelism().map_or(1, usize::from).min(READ_THREADS_MAX)
     }
 
     fn records(&self) -> Result<Vec<(Vec<u8>, Bytes)>, StoreError> {

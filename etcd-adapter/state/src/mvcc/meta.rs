@@ -15,7 +15,7 @@ use super::lease::TenantLeases;
 use super::members::{Member, Producer, Registry};
 pub use super::meta_key::MetaKey;
 use super::state::State;
-use super::types::{Alarm, Lease, Revision, Row, Version};
+use super::types::{Alarm, Key, Lease, Revision, Row, Version};
 use crate::command::wire::{FieldReader, Malformed, put_bytes, put_int, put_texts, put_uint};
 use crate::command::{alarm, alarm_byte, put_status_report, status_report};
 
@@ -163,7 +163,7 @@ pub enum Unusable {
 
 impl Version {
     /// The version that a row holds.
-    pub(super) fn of(row: &Row) -> Version {
+    pub fn of(row: &Row) -> Version {
         Version {
             at: row.at,
             create: row.create,
@@ -252,16 +252,20 @@ impl Restore {
     /// it adds an old version of a deleted key, it must add the key's tombstone too, or else the key would be live
     /// again.
     pub fn row(&mut self, row: &Row) -> Result<(), Unusable> {
-        if row.at.main > self.state.revision {
-            return Err(Unusable::Row(row.at));
+        self.version(&row.key, Version::of(row))
+    }
+
+    /// Like [`Restore::row`], for a row whose value is hashed already.
+    pub fn version(&mut self, key: &Key, version: Version) -> Result<(), Unusable> {
+        if version.at.main > self.state.revision {
+            return Err(Unusable::Row(version.at));
         }
-        let version = Version::of(row);
         // A row after all others needs no lookup, which would be a third of the index's work for it.
         let index = &self.state.index;
-        if row.at <= index.newest() && index.latest(&row.key).is_some_and(|latest| latest.at >= row.at) {
-            return Err(Unusable::Row(row.at));
+        if version.at <= index.newest() && index.latest(key).is_some_and(|latest| latest.at >= version.at) {
+            return Err(Unusable::Row(version.at));
         }
-        self.state.index.insert(&row.key, version);
+        self.state.index.insert(key, version);
         Ok(())
     }
 
