@@ -4,6 +4,9 @@
 //! the index may hold newer revisions, but a read never returns anything above the published one. A long read runs in
 //! steps. Between steps it releases the index lock and yields, so that other connections of the same thread are served.
 //! Afterwards it checks that no compaction deleted what it was reading.
+//!
+//! The values of a long read are fetched in parts, on several threads if some are free. That is safe, because a row
+//! never changes, and because the check for a compaction comes after the last part.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
@@ -13,10 +16,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etcd_http2::memory::Claim;
+use futures::StreamExt;
+use futures::stream::FuturesOrdered;
 use parking_lot::{Mutex, RwLock};
 use proto::{Position, mvccpb};
+use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
+use crate::env::Drive;
 use crate::process::liveness;
 use crate::store::{Store, StoreError};
 use etcd_state::command::{AlarmKind, Compare, Op, Range, SortOrder, SortTarget, Txn};
@@ -28,9 +35,10 @@ use etcd_state::mvcc::{
 /// for that lock.
 const STEP_KEYS: usize = 1000;
 /// Maximum number of values that a read fetches before it yields.
-const FETCH_ROWS: usize = 1000;
-/// A read also yields once it has fetched about this many bytes of keys and values.
-const FETCH_BYTES: usize = 4 << 20;
+const FETCH_ROWS: usize = 256;
+/// A read also yields once it has fetched about this many bytes of keys and values. Both limits are small enough that
+/// one message of a streamed range has parts for several threads.
+const FETCH_BYTES: usize = 512 << 10;
 /// Memory overhead in bytes for each key of a response that is being built. It covers the index entry that was found,
 /// the message and its envelope, but not the key and value themselves.
 const KEY_BYTES: usize = 224;
@@ -126,6 +134,10 @@ pub struct View(Arc<Inner>);
 struct Inner {
     state: Arc<RwLock<State>>,
     store: Store,
+    /// How many parts of one read are fetched at once.
+    read_threads: usize,
+    /// One permit for each thread that may fetch a part. All reads share them.
+    fetchers: Arc<Semaphore>,
     revision: AtomicI64,
     applied: AtomicU64,
     shown: AtomicU64,
@@ -155,9 +167,12 @@ struct Pages {
 impl View {
     pub fn new(state: Arc<RwLock<State>>, store: Store) -> View {
         let published = Published::of(&state.read());
+        let read_threads = store.read_threads();
         View(Arc::new(Inner {
             state,
             store,
+            read_threads,
+            fetchers: Arc::new(Semaphore::new(if read_threads > 1 { read_threads } else { 0 })),
             revision: AtomicI64::new(published.revision),
             applied: AtomicU64::new(published.applied.0),
             shown: AtomicU64::new(0),
@@ -521,49 +536,41 @@ impl View {
         if keys_only {
             return Ok(found.iter().map(key_only).collect());
         }
-        let mut kvs = Vec::with_capacity(found.len());
-        let mut left = found;
+        if part_len(found) == found.len() {
+            return Ok(read_part(&self.0.store, found)?);
+        }
+        let (mut kvs, mut left, mut parts) = (Vec::with_capacity(found.len()), found, FuturesOrdered::new());
         loop {
-            let mut bytes = 0;
-            let within = left.iter().take(FETCH_ROWS).take_while(|found| {
-                let is_first = bytes == 0;
-                bytes += found.key.len() + found.version.size as usize;
-                is_first || bytes <= FETCH_BYTES
-            });
-            let (part, rest) = left.split_at(within.count());
-            self.fetch_part(part, &mut kvs)?;
-            if rest.is_empty() {
-                return Ok(kvs);
+            while parts.len() < self.0.read_threads && !left.is_empty() {
+                let part;
+                (part, left) = left.split_at(part_len(left));
+                parts.push_back(self.fetch_part(part));
             }
-            left = rest;
-            yield_to_others().await;
+            let Some(part) = parts.next().await else { return Ok(kvs) };
+            kvs.extend(part?);
         }
     }
 
-    /// Reads the keys and values of a part into one buffer, because a page has thousands of them, and allocating each
-    /// separately would cost more than copying it.
-    fn fetch_part(&self, part: &[Found], kvs: &mut Vec<mvccpb::KeyValue>) -> Result<(), ReadError> {
-        let places: Vec<At> = part.iter().map(|found| found.version.at).collect();
-        let before = kvs.len();
-        kvs.extend(places.iter().map(|at| mvccpb::KeyValue { mod_revision: at.main, ..Default::default() }));
-        let bytes = part.iter().map(|found| found.key.len() + found.version.size as usize).sum();
-        let mut buffer = Vec::with_capacity(bytes);
-        let mut spans = vec![(0, 0, 0); places.len()];
-        self.0.store.visit(&places, &mut |i, row| {
-            let start = buffer.len();
-            buffer.extend_from_slice(row.key);
-            let key_end = buffer.len();
-            buffer.extend_from_slice(row.value);
-            let kv = &mut kvs[before + i];
-            (kv.create_revision, kv.version, kv.lease) = (row.create, row.version, row.lease);
-            spans[i] = (start, key_end, buffer.len());
-        })?;
-        let buffer = Bytes::from(buffer);
-        for (kv, (start, key_end, end)) in kvs[before..].iter_mut().zip(spans) {
-            kv.key = buffer.slice(start..key_end);
-            kv.value = buffer.slice(key_end..end);
+    /// Reads one part of a long read, on another thread if one is free. Otherwise this thread reads it, so no read
+    /// waits for the threads that another client uses.
+    ///
+    /// The caller has claimed the part's memory. A cancelled call releases its claim while its parts are still being
+    /// read. But each of them keeps its permit until it ends, so the permits limit that memory, too.
+    async fn fetch_part(&self, part: &[Found]) -> Result<Vec<mvccpb::KeyValue>, StoreError> {
+        if let Ok(permit) = self.0.fetchers.clone().try_acquire_owned() {
+            let (store, part) = (self.0.store.clone(), part.to_vec());
+            let read = Drive::Threads.run(move || {
+                let _permit = permit;
+                read_part(&store, &part)
+            });
+            // A runtime that is ending runs no more threads. That must not count as a failure of the store.
+            if let Some(kvs) = read.await {
+                return kvs;
+            }
         }
-        Ok(())
+        let kvs = read_part(&self.0.store, part);
+        yield_to_others().await;
+        kvs
     }
 
     /// Caches how many keys remain after this page, because a client that got a page with `more` set asks for the
@@ -588,6 +595,43 @@ impl View {
             pages.counts.remove(&oldest);
         }
     }
+}
+
+/// How many of these versions the next part of a read has. It has at least one, if there is any.
+fn part_len(found: &[Found]) -> usize {
+    let mut bytes = 0;
+    let within = found.iter().take(FETCH_ROWS).take_while(|found| {
+        let is_first = bytes == 0;
+        bytes += found.key.len() + found.version.size as usize;
+        is_first || bytes <= FETCH_BYTES
+    });
+    within.count()
+}
+
+/// Reads the keys and values of a part into one buffer, because a page has thousands of them, and allocating each
+/// separately would cost more than copying it.
+fn read_part(store: &Store, part: &[Found]) -> Result<Vec<mvccpb::KeyValue>, StoreError> {
+    let places: Vec<At> = part.iter().map(|found| found.version.at).collect();
+    let mut kvs: Vec<_> =
+        places.iter().map(|at| mvccpb::KeyValue { mod_revision: at.main, ..Default::default() }).collect();
+    let bytes = part.iter().map(|found| found.key.len() + found.version.size as usize).sum();
+    let mut buffer = Vec::with_capacity(bytes);
+    let mut spans = vec![(0, 0, 0); places.len()];
+    store.visit(&places, &mut |i, row| {
+        let start = buffer.len();
+        buffer.extend_from_slice(row.key);
+        let key_end = buffer.len();
+        buffer.extend_from_slice(row.value);
+        let kv = &mut kvs[i];
+        (kv.create_revision, kv.version, kv.lease) = (row.create, row.version, row.lease);
+        spans[i] = (start, key_end, buffer.len());
+    })?;
+    let buffer = Bytes::from(buffer);
+    for (kv, (start, key_end, end)) in kvs.iter_mut().zip(spans) {
+        kv.key = buffer.slice(start..key_end);
+        kv.value = buffer.slice(key_end..end);
+    }
+    Ok(kvs)
 }
 
 /// The values for a sort by value, which were read beforehand in steps. `values` can ignore its `places`, because the
@@ -630,8 +674,32 @@ fn key_only(found: &Found) -> mvccpb::KeyValue {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::Memory;
-    use etcd_state::mvcc::Version;
+    use crate::store::{Memory, RocksOptions};
+    use etcd_state::mvcc::{Imported, Restore, Version};
+
+    #[tokio::test]
+    async fn a_long_read_is_the_same_with_and_without_free_threads() {
+        const KEYS: i64 = 5 * FETCH_ROWS as i64 + 1;
+        let row = |n: i64| {
+            let (at, key) = (At::start_of(n + 2), format!("k{:05}", n * 97 % KEYS));
+            Row { at, key: key.as_bytes().into(), value: key.into(), create: at.main, version: 1, lease: 0 }
+        };
+        let (mut rows, auth) = ((0..KEYS).map(row).collect::<Vec<_>>(), State::new(1).auth().clone());
+        let imported = Imported { revision: KEYS + 1, compact_revision: -1, leases: vec![], alarms: vec![], auth };
+        let mut restore = Restore::import(imported);
+        rows.iter().for_each(|row| restore.row(row).unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::rocks(dir.path(), &RocksOptions::default()).unwrap();
+        store.append(rows.clone()).unwrap();
+        let view = View::new(Arc::new(RwLock::new(restore.finish().unwrap())), store);
+        rows.sort_by(|a, b| a.key.cmp(&b.key));
+        let expected: Vec<_> = rows.iter().map(key_value).collect();
+        let all = Range { key: "k".into(), range_end: "l".into(), ..Default::default() };
+        let permits = view.0.fetchers.available_permits();
+        assert!(view.range(&all, &mut Claim::unbounded()).await.unwrap().kvs == expected);
+        assert_eq!(view.0.fetchers.forget_permits(permits), permits, "a permit was not returned");
+        assert!(view.range(&all, &mut Claim::unbounded()).await.unwrap().kvs == expected);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_state_is_shown_once_it_is_published() {
