@@ -44,7 +44,9 @@ fn entry(id: LogId) -> LogEntry {
 
 fn open_log(disk: &FaultDisk) -> (Log, Writer, Keeper) {
     let ring_bytes = thread_rng().gen_range(0..2) * BODY_BYTES;
-    let options = Options { segment_bytes: 32 << 10, ring_bytes, ..Options::default() };
+    // With the lower limit, a flood begins while the keeper may be zeroing a segment.
+    let preallocate_batch_bytes = [700, u64::MAX][thread_rng().gen_range(0..2)];
+    let options = Options { segment_bytes: 32 << 10, ring_bytes, preallocate_batch_bytes, ..Options::default() };
     match open(disk.mount(), Path::new(DIR), Ids { cluster: 1, node: 1, group: 1 }, options).unwrap() {
         Opened::Ready { log, writer, keeper, .. } => (log, writer, keeper),
         Opened::Damaged(damaged) => panic!("the log has holes: {:?}", damaged.holes()),

@@ -216,6 +216,10 @@ pub struct Options {
     pub segment_bytes: u64,
     /// Preallocate the next segment. If false, writes take longer, but the log uses only the disk space of its frames.
     pub preallocate: bool,
+    /// Nothing is preallocated while recent write batches have more than this many bytes on average. Preallocation
+    /// saves each sync a small write of metadata, but makes the disk write every byte twice, so it pays only for small
+    /// batches.
+    pub preallocate_batch_bytes: u64,
     /// Bytes of synced entries kept in memory for readers. Entries that are not synced are kept in any case.
     pub ring_bytes: usize,
     /// Limits the entries that several logs together keep in memory. It applies in addition to `ring_bytes`.
@@ -304,6 +308,7 @@ impl Default for Options {
         Options {
             segment_bytes: 64 << 20,
             preallocate: true,
+            preallocate_batch_bytes: 64 << 10,
             ring_bytes: 16 << 20,
             ring_budget: Arc::default(),
             batch_bytes: 4 << 20,

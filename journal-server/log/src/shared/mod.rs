@@ -197,6 +197,9 @@ pub(crate) struct KeeperWakeup {
     /// the writer normally wakes the keeper after every batch. It must not do so during this pause, because each wakeup
     /// would cause a retry, which creates a file and logs a line.
     pub retries: AtomicBool,
+    /// True while write batches are too large for preallocation: see `Options::preallocate_batch_bytes`. Durability
+    /// does not depend on this, because the writer begins an empty file whenever no preallocated segment is ready.
+    pub is_flooded: AtomicBool,
 }
 
 #[derive(Default)]

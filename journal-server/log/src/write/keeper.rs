@@ -88,7 +88,8 @@ impl Keeper {
 
     fn preallocate(&mut self) -> io::Result<WorkLeft> {
         let preallocator = &self.shared.preallocator;
-        if preallocator.is_ready() || !self.shared.options.preallocate {
+        let is_flooded = self.shared.keeper.is_flooded.load(Ordering::Relaxed);
+        if preallocator.is_ready() || !self.shared.options.preallocate || is_flooded {
             return Ok(WorkLeft::Nothing);
         }
         let mut next = match self.partial.take() {

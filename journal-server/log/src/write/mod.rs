@@ -33,6 +33,9 @@ const KEEP_STAGED_BYTES: usize = 1 << 20;
 /// shorter time would waste disk space, because each such mark uses up to a block.
 const LONG_IDLE: Duration = Duration::from_secs(2);
 
+/// The average size of write batches follows about this many of the latest ones, so that one large entry is no flood.
+const AVERAGED_BATCHES: u64 = 64;
+
 /// The writer's next step.
 #[expect(clippy::large_enum_variant, reason = "the large variant is the common one")]
 pub enum Step {
@@ -84,12 +87,14 @@ pub struct Writer {
     layout: FrameLayout,
     /// Memory of the last batch, reused for the next one.
     recycled: Option<DiskOps>,
+    /// A moving average of the bytes of the batches that hold entries.
+    batch_bytes: u64,
     ended: bool,
 }
 
 impl Writer {
     pub(crate) fn new(shared: Arc<Shared>, layout: FrameLayout) -> Self {
-        Writer { shared, layout, recycled: None, ended: false }
+        Writer { shared, layout, recycled: None, batch_bytes: 0, ended: false }
     }
 
     /// Takes queued requests, up to the batch limits, and lays them out as one batch.
@@ -200,6 +205,11 @@ impl Writer {
         }
         let WriteBatch { mut ops, answers, weight, last, purged, closes, oldest, .. } = batch;
         self.count(&ops);
+        if ops.entries > 0 {
+            self.batch_bytes = (self.batch_bytes * (AVERAGED_BATCHES - 1) + ops.bytes) / AVERAGED_BATCHES;
+            let is_flooded = self.batch_bytes > self.shared.options.preallocate_batch_bytes;
+            self.shared.keeper.is_flooded.store(is_flooded, Ordering::Relaxed);
+        }
         if let Some(oldest) = oldest {
             self.shared.metrics.durable_seconds.record(oldest.elapsed().as_secs_f64());
         }
@@ -328,11 +338,13 @@ impl Writer {
     /// Whether the writer should wake the keeper after this batch, so that the keeper prepares the next segment
     /// without its usual pauses. True if a quarter of the current segment is written and no preallocated segment is
     /// ready. But false while the keeper's last step has failed, because the keeper then retries on its own timer.
+    /// Also false during a flood of large batches, in which nothing is preallocated.
     fn preallocation_is_due(&self) -> bool {
         let Shared { options, preallocator, keeper, .. } = &*self.shared;
         options.preallocate
             && self.layout.active.offset * 4 > options.segment_bytes
             && !keeper.retries.load(Ordering::Relaxed)
+            && !keeper.is_flooded.load(Ordering::Relaxed)
             && !preallocator.is_ready()
     }
 

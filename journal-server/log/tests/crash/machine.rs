@@ -96,8 +96,11 @@ pub fn entry(salt: u64, id: LogId) -> LogEntry {
 }
 
 pub fn options(rng: &mut SmallRng) -> Options {
+    let blocks = rng.random_range(4..=10);
     Options {
-        segment_bytes: 4096 * rng.random_range(4..=10),
+        segment_bytes: 4096 * blocks,
+        // Some logs are flooded after a few batches, some much later, and some never.
+        preallocate_batch_bytes: [300, 1500, u64::MAX][blocks as usize % 3],
         ring_bytes: rng.random_range(0..4000),
         batch_bytes: rng.random_range(500..20_000),
         batch_entries: rng.random_range(4..100),

@@ -499,6 +499,32 @@ fn an_unfinished_preallocated_segment_is_reused() {
     assert!(segments(&machine).iter().any(|(path, _)| path.ends_with("0000000000000002.seg")));
 }
 
+/// Zeros would double the bytes that the disk writes during a flood.
+#[test]
+fn nothing_is_preallocated_during_a_flood() {
+    let (mut machine, mut rng) = machine_of(64 << 10);
+    machine.kill();
+    machine.options.preallocate_batch_bytes = 6000;
+    machine.open().unwrap();
+    let write = |machine: &mut Machine, batches: usize, bytes: usize| {
+        for _ in 0..batches {
+            append(machine, 1, 1, bytes);
+            machine.write_queued().unwrap();
+        }
+        let writes = machine.disk.count(Op::Write);
+        (0..20).for_each(|_| machine.step_keeper());
+        machine.disk.count(Op::Write) > writes
+    };
+    assert!(write(&mut machine, 1, 30_000), "one large batch is no flood");
+    assert!(!write(&mut machine, 30, 30_000), "the keeper has written zeros during the flood");
+    let mut flooded = machine.fork();
+    flooded.disk.crash_with(Loss::ALL, &mut rng);
+    must_recover(&mut flooded, &mut rng);
+    assert!(write(&mut machine, 200, 100), "the keeper has not resumed after the flood");
+    machine.crash(&mut rng);
+    must_recover(&mut machine, &mut rng);
+}
+
 /// A failed sync of the directory is fatal, because a later successful sync does not make the lost changes durable.
 #[test]
 fn a_failed_directory_sync_in_the_keeper_is_fatal() {
