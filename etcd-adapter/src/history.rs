@@ -176,10 +176,17 @@ fn show(Event { change, kind, value, manager }: &Event<'_>, values: Option<&Path
     Ok(writeln!(io::stdout(), "{line}")?)
 }
 
-pub fn describe(Deletions { began, younger, .. }: &Deletions) -> String {
+pub fn describe(Deletions { began, younger, may_be_cut, .. }: &Deletions) -> String {
     let mut text = format!("The newest deletions began at {began}.");
     if *younger > 0 {
-        text += &format!(" {younger} of the deleted keys were created later, and need a second run with a later --at.");
+        text += &format!(
+            " {younger} of the deleted keys were created or changed after that. To get their last values, first \
+             undelete with the later position that `history` shows for their deletion, because no run overwrites a key."
+        );
+    }
+    if *may_be_cut {
+        text += " The replay begins just before that, so earlier deletions may be missing: pass an earlier --since, \
+                 or an archive as --from.";
     }
     text
 }

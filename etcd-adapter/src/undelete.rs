@@ -111,7 +111,7 @@ impl Args {
         done.lost.iter().for_each(|(key, why)| println!("not back   {}: {why}", printable(key)));
         ensure!(
             done.lost.is_empty(),
-            "{} keys are not back. If keys were deleted again, stop what deletes them, restart the leading \
+            "{} keys are not back. If keys were deleted again or meanwhile, stop what deletes them, restart the leading \
              kube-controller-manager, and run this command again",
             done.lost.len()
         );
@@ -145,8 +145,9 @@ impl Args {
             !self.exact || self.at.is_some(),
             usage("--exact needs --at: `etcd-adapter history` shows the moments")
         );
+        let is_fixed = |at: &String| ["ago", "today", "yesterday"].iter().all(|word| !at.contains(word));
         ensure!(
-            !self.yes || self.at.as_ref().is_some_and(|at| !at.ends_with(" ago")),
+            !self.yes || self.at.as_ref().is_some_and(is_fixed),
             usage("--yes needs --at with a fixed moment: run this without --yes, and it prints the whole command")
         );
         Ok((selection, self.at.as_deref().map(str::parse::<Moment>).transpose().map_err(usage)?))
@@ -158,8 +159,13 @@ impl Args {
 
     /// Fails unless the caller is root, and the adapter serves the source's journal or a replacement of it.
     async fn check_target(&self, source: &Source) -> anyhow::Result<()> {
-        let (serves, earlier) = (self.target().await?.summary().await?.journal(), source.description.identity());
+        let summary = self.target().await?.summary().await?;
+        let (serves, earlier) = (summary.journal(), source.description.identity());
         if serves.lineage == earlier.lineage {
+            ensure!(
+                !summary.is_ephemeral,
+                "that adapter only shows the past: name one of the cluster with --endpoints"
+            );
             return Ok(());
         }
         // A restore from another cluster's snapshot changes the lineage. Only the nodes know what it has replaced.
@@ -214,7 +220,10 @@ fn print_plan(plan: &Plan, is_exact: bool) {
     }
     plan.skipped.iter().for_each(|(key, skip)| println!("skip       {}: {}", printable(key), skip.reason()));
     for claim in &plan.without_volume {
-        println!("The volume of {} is gone. The claim comes back without its data.", printable(claim));
+        println!("The volume of {} is gone, and so is its data, unless its policy was Retain.", printable(claim));
+    }
+    for key in &plan.doomed {
+        println!("{} was being deleted at that moment, and will be deleted again. Is --at too late?", printable(key));
     }
     if plan.opaque > 0 {
         println!(

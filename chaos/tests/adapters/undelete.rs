@@ -61,6 +61,7 @@ async fn deleted_keys_come_back_and_live_keys_stay() {
         ("--at=5", 2, "the selection is empty"),
         ("/ --at=5", 2, "belong to the store as a whole"),
         ("/app/ --yes", 2, "--yes needs --at"),
+        (&format!("/app/ /typo/ --at={at} --yes"), 1, "no keys at that moment for /typo/"),
         ("/app/ --exact", 2, "--exact needs --at"),
         ("/app --exact --at=5", 2, "ends with a slash"),
         ("/app/ --at=99999999 --yes", 1, "not recorded yet. The journal holds"),
@@ -82,7 +83,10 @@ async fn deleted_keys_come_back_and_live_keys_stay() {
     second.wait_printed("0 keys are written").await.unwrap();
     ctl.stdout(&["del", "/app/1"]);
     assert!(second.finish().await.unwrap_err().contains("/app/1: it was deleted again"));
-    expect(&format!("{undelete}=0s"), 0, "nothing has vanished");
+    // The old value of one key cannot come back, so the result is partial.
+    assert!(
+        expect(&format!("{undelete}=0s"), 1, "not back   /app/7: the key was created anew").contains("1 keys are not")
+    );
     assert_eq!(client.get("/app/1").await.unwrap().unwrap().0, "old");
     assert_eq!(client.get("/app/7").await.unwrap().unwrap().0, "new");
 
@@ -90,9 +94,33 @@ async fn deleted_keys_come_back_and_live_keys_stay() {
     ctl.stdout(&["put", "/app/masterleases/10.0.0.1", "x", "--lease", lease]);
     expect(&format!("{undelete}=0s --exact"), 1, "an API server still uses /app/");
     ctl.stdout(&["lease", "revoke", lease]);
+    // An API server without an endpoint reconciler shows only in the renewals of its identity.
+    let mut renewer = deployment.client(0);
+    let identity = "/app/leases/kube-system/apiserver-1";
+    renewer.put(identity, "x").await.unwrap();
+    let refused = deployment.spawn(command(&deployment, &format!("{undelete}=0s --exact"))).unwrap();
+    while refused.runs() {
+        renewer.put(identity, "x").await.unwrap();
+        tokio::time::sleep(std::time::Duration::from_millis(500)).await;
+    }
+    assert!(refused.finish().await.unwrap_err().contains("because it renews"));
+    ctl.stdout(&["del", identity]);
     expect(&format!("{undelete}=0s --exact"), 0, "0 to create, 1 to overwrite, 1 to delete");
     assert_eq!(client.get("/app/7").await.unwrap().unwrap().0, "old");
     assert_eq!(client.get("/app/later").await.unwrap(), None);
+
+    // The final check also covers keys that were never deleted.
+    let keys = ["/kept/a", "/kept/b"];
+    for key in keys {
+        client.put(key, "x").await.unwrap();
+    }
+    ctl.stdout(&["del", keys[0]]);
+    let at = proposed(&expect("undelete /kept/", 3, "1 to create, 1 exist")).to_owned();
+    let line = format!("undelete /kept/ --at={at} --yes --check-after=5s");
+    let third = deployment.spawn(command(&deployment, &line)).unwrap();
+    third.wait_printed("1 keys are written").await.unwrap();
+    ctl.stdout(&["del", keys[1]]);
+    assert!(third.finish().await.unwrap_err().contains("/kept/b: it was deleted meanwhile"));
     recorder.check(&deployment).await.unwrap();
 }
 

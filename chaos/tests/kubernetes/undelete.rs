@@ -132,7 +132,7 @@ async fn a_claim_is_bound_to_its_retained_volume_again() {
     cluster.delete(&claim).await;
     cluster.delete(VOLUME).await;
     let (plan, _) = cluster.plan("/registry/persistentvolumeclaims/default/data --unverified").await;
-    assert!(plan.contains("The claim comes back without its data"), "{plan}");
+    assert!(plan.contains("is gone, and so is its data"), "{plan}");
     cluster.stop().await;
 }
 

@@ -158,6 +158,7 @@ impl Replica {
             hash,
             served: self.served_before.map(|before| before.max(applied).max(forwarded).0),
             has_leader: self.has_leader(),
+            is_ephemeral: matches!(self.config.source, config::Source::Ephemeral),
             disagrees: is_disputed || doubtful && disagrees.is_some(),
             fork: self.record.contradiction(),
             mark: self.data_directory.mark(identity.key).map(Into::into),

@@ -27,6 +27,8 @@ pub struct Summary {
     /// adapter does not know it.
     pub served: Option<u64>,
     pub has_leader: bool,
+    /// Whether writes stay in the adapter's own memory, as with `archive serve`.
+    pub is_ephemeral: bool,
     /// Whether the state may be wrong: it differs from that of other adapters, or from their reports in the journal.
     pub disagrees: bool,
     /// How the journal's history contradicts this state, if it does.

@@ -45,8 +45,10 @@ pub struct Event<'a> {
 pub struct Deletions {
     /// The moment just before they began, with the time of the first one.
     pub began: End,
-    /// How many of the deleted keys were created after that moment.
+    /// How many of the deleted keys were created or changed after that moment.
     pub younger: usize,
+    /// Whether they began so soon after the start of the replay that earlier ones may belong to them.
+    pub may_be_cut: bool,
     /// The position and the time of the last one.
     last: (Position, u64),
     /// The namespaces and definitions that are still being deleted.
@@ -81,7 +83,8 @@ pub async fn replay(
 ) -> anyhow::Result<(Content, Option<Deletions>)> {
     let history = Arc::new(History::new(selection.clone(), window.start.until, on_event));
     let content = source.replay_window(window, &Env { observer: Some(history.clone()), ..env.clone() }).await?;
-    Ok((content, history.newest()))
+    let is_early = |began: End| window.base_ms.zip(began.time_ms).is_some_and(|(base, at)| at < base + QUIET_MS);
+    Ok((content, history.newest().map(|it| Deletions { may_be_cut: is_early(it.began), ..it })))
 }
 
 impl Kind {
@@ -122,7 +125,7 @@ impl<F: Fn(Event<'_>)> History<F> {
         if newest.as_ref().map_or(counts, |it| begins && is_over(it)) {
             let (began, last) = (End { until: position, time_ms: Some(time_ms) }, (position, time_ms));
             let (open, before) = (BTreeSet::new(), entry.1.clone());
-            *newest = Some(Deletions { began, younger: 0, last, open, is_undone: false, before });
+            *newest = Some(Deletions { began, younger: 0, may_be_cut: false, last, open, is_undone: false, before });
         }
         let Some(newest) = newest else { return };
         let before = newest.before.entry(key.clone()).or_insert_with(|| previous.cloned());
@@ -130,7 +133,10 @@ impl<F: Fn(Event<'_>)> History<F> {
         // The end of an older deletion must not prolong these.
         if counts && (position == newest.began.until || !before.as_ref().is_some_and(Item::is_deleting)) {
             newest.last = (position, time_ms);
-            newest.younger += usize::from(begins && before.is_none());
+            // While a namespace is deleted, its controllers keep changing the objects that are left.
+            let is_changed =
+                |then: &Item| newest.open.is_empty() && Some(then.modified) != previous.map(|it| it.modified);
+            newest.younger += usize::from(begins && before.as_ref().is_none_or(is_changed));
         }
         if kind == Kind::Deleting && self.selection.is_container(key) {
             newest.open.insert(key.clone());

@@ -23,6 +23,8 @@ pub struct Selection {
     namespaces: Vec<String>,
     keys: Vec<String>,
     prefixes: Vec<String>,
+    /// The number of the first `prefixes` that the operator has named. The others belong to definitions.
+    named_prefixes: usize,
 }
 
 /// The parts of a key of Kubernetes: `KIND/NAME` or `KIND/NAMESPACE/NAME`.
@@ -61,8 +63,9 @@ impl Selection {
             "the selection is empty: pass --namespace, --definition, a prefix or a key"
         );
         let root = format!("{}/", etcd_prefix.trim_end_matches('/'));
-        let (prefixes, keys) = names.iter().cloned().partition(|name| are_prefixes || name.ends_with('/'));
-        let mut selection = Selection { root, namespaces: namespaces.to_vec(), keys, prefixes };
+        let (prefixes, keys): (Vec<_>, _) = names.iter().cloned().partition(|name| are_prefixes || name.ends_with('/'));
+        let mut selection =
+            Selection { root, namespaces: namespaces.to_vec(), keys, named_prefixes: prefixes.len(), prefixes };
         for name in definitions {
             let Some((plural, group)) = name.split_once('.') else {
                 bail!("write a definition's full name, such as widgets.example.com, instead of {name}")
@@ -91,6 +94,17 @@ impl Selection {
             [prefix] if self.keys.is_empty() && self.namespaces.is_empty() => Some(prefix),
             _ => None,
         }
+    }
+
+    /// A namespace, key or prefix that the operator has named, and that has none of these keys.
+    pub(super) fn part_without(&self, items: &Items) -> Option<&str> {
+        let in_namespace =
+            |name: &str, place: Place<'_>| name == if place.kind == NAMESPACES { place.name } else { place.namespace };
+        let namespace = self.namespaces.iter().find(|it| !items.keys().any(|key| in_namespace(it, self.place(key))));
+        let key = self.keys.iter().find(|it| !items.contains_key(it.as_bytes()));
+        let mut prefixes = self.prefixes.iter().take(self.named_prefixes);
+        let prefix = prefixes.find(|it| !items.keys().any(|key| key.starts_with(it.as_bytes())));
+        namespace.or(key).or(prefix).map(String::as_str)
     }
 
     /// Whether the selection may have this key. [`Selection::has`] also looks at the value.

@@ -8,7 +8,7 @@
 //!    key is never overwritten.
 //! 3. Keys and values are the old bytes. An encrypted value is bound to its key, so nothing can be renamed or edited.
 //! 4. There is no state between runs. After an interruption, the same command plans what is still missing.
-//! 5. A run succeeds only if the keys that it or an earlier run brought back are still there at the final check.
+//! 5. A run succeeds only if the selected keys are back, and are all still there at the final check.
 
 pub mod history;
 mod keys;
@@ -43,6 +43,10 @@ const DEFINITIONS_PAUSE: Duration = Duration::from_secs(2);
 const PLANS_MAX: u32 = 10;
 /// Each running API server keeps a key with a lease below this part of its prefix.
 const SERVER_LEASES: &str = "masterleases/";
+/// API servers that run without an endpoint reconciler keep no such key. But each renews an object whose key contains
+/// this text, every ten seconds.
+const SERVER_IDENTITIES: &str = "/leases/kube-system/apiserver-";
+const SERVER_RENEWAL: Duration = Duration::from_secs(12);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
@@ -68,6 +72,8 @@ pub struct Done {
     pub written: BTreeMap<Bytes, Revision>,
     /// The keys that an earlier run has brought back, with the revisions of their creation.
     pub restored: BTreeMap<Bytes, Revision>,
+    /// The keys that were never deleted, with the revisions of their creation.
+    kept: BTreeMap<Bytes, Revision>,
     /// The keys that should have come back, but have not, with the reasons.
     pub lost: BTreeMap<Bytes, &'static str>,
 }
@@ -100,11 +106,12 @@ impl Undelete {
         }
         old.retain(|key, item| selection.has(key, item));
         // Otherwise a mistyped name would look like a success, and an exact undelete would delete the whole prefix.
-        ensure!(
-            !old.is_empty(),
-            "the selection had no keys at that moment: check the moment, the names and --etcd-prefix. A prefix ends \
-             with a slash"
-        );
+        if let Some(part) = selection.part_without(&old) {
+            bail!(
+                "the selection had no keys at that moment for {part}: check the moment, the names and --etcd-prefix. \
+                 A prefix ends with a slash"
+            );
+        }
         let mut names = BTreeSet::new();
         for (key, item) in &old {
             for owner in plan::owners(item) {
@@ -126,7 +133,16 @@ impl Undelete {
             Mode::Missing { is_unverified } => {
                 Ok(plan::missing(&self.selection, &self.old, &self.read_live(target).await?, is_unverified))
             }
-            Mode::Exact => self.plan_exact(target).await,
+            Mode::Exact => {
+                let mut plan = self.plan_exact(target).await?;
+                if plan.refusals.is_empty() {
+                    let renewed = renewed_identity(&plan, target).await?;
+                    plan.refusals.extend(renewed.map(|key| {
+                        format!("an API server still uses this prefix, because it renews {key}: stop these servers")
+                    }));
+                }
+                Ok(plan)
+            }
         }
     }
 
@@ -180,7 +196,7 @@ impl Undelete {
     /// Carries out a plan, and records in `done` how far it has come.
     pub async fn write(&self, target: &Target, mut plan: Plan, done: &mut Done) -> anyhow::Result<()> {
         let promised: Vec<Bytes> = plan.writes().map(|write| write.key.clone()).collect();
-        done.restored = std::mem::take(&mut plan.restored);
+        (done.restored, done.kept) = (std::mem::take(&mut plan.restored), std::mem::take(&mut plan.kept));
         for _ in 0..PLANS_MAX {
             if let Some(refusal) = plan.refusals.first() {
                 bail!("{}", printable(refusal));
@@ -208,13 +224,27 @@ impl Undelete {
             }
             return Ok(());
         }
-        let back = || done.written.iter().chain(&done.restored);
-        let live = target.get(back().map(|(key, _)| key)).await?;
-        let has_stayed = |key, created| live.get(key).is_some_and(|now| now.created == created && !now.is_deleting());
-        let vanished: Vec<_> = back().filter(|(key, created)| !has_stayed(*key, **created)).collect();
-        done.lost.extend(vanished.into_iter().map(|(key, _)| (key.clone(), "it was deleted again")));
+        let again = "it was deleted again";
+        for (keys, why) in [(&done.written, again), (&done.restored, again), (&done.kept, "it was deleted meanwhile")] {
+            let live = target.get(keys.keys()).await?;
+            let stays = |key, created| live.get(key).is_some_and(|now| now.created == created && !now.is_deleting());
+            let vanished = keys.iter().filter(|(key, created)| !stays(*key, **created));
+            done.lost.extend(vanished.map(|(key, _)| (key.clone(), why)));
+        }
         Ok(())
     }
+}
+
+/// If the plan replaces the identities of API servers, waits for their next renewal. Returns a key that was renewed.
+async fn renewed_identity(plan: &Plan, target: &Target) -> anyhow::Result<Option<String>> {
+    let is_identity = |write: &&Write| write.revision != 0 && printable(&write.key).contains(SERVER_IDENTITIES);
+    let identities: BTreeMap<_, _> = plan.writes().filter(is_identity).map(|it| (&it.key, it.revision)).collect();
+    if identities.is_empty() {
+        return Ok(None);
+    }
+    sleep(SERVER_RENEWAL).await;
+    let live = target.get(identities.keys().copied()).await?;
+    Ok(live.iter().find(|(key, now)| identities.get(key) != Some(&now.modified)).map(|(key, _)| printable(key)))
 }
 
 /// Returns false as soon as a Txn finds that a key has changed since the plan was made.

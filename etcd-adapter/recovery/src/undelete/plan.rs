@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use etcd_state::mvcc::Revision;
-use etcd_state::object::{Owner, Value};
+use etcd_state::object::{Object, Owner, Value};
 
 use super::keys::{DEFINITIONS, Item, Items, NAMESPACES, SERVICES, Selection, printable};
 
@@ -59,10 +59,14 @@ pub struct Plan {
     pub existing: usize,
     /// The keys that an earlier run has brought back, with the revisions of their creation.
     pub restored: BTreeMap<Bytes, Revision>,
+    /// The other keys that exist, and must still exist at the final check, with the revisions of their creation.
+    pub kept: BTreeMap<Bytes, Revision>,
+    /// The namespaces and definitions that an exact plan writes although they were being deleted at the moment.
+    pub doomed: Vec<Bytes>,
     pub skipped: BTreeMap<Bytes, Skip>,
     /// The numbers of the skipped keys that are not listed, by kind.
     pub transient: BTreeMap<&'static str, usize>,
-    /// The claims to be created whose volumes do not exist.
+    /// The claims to be created whose volumes were deleted.
     pub without_volume: Vec<Bytes>,
     /// The number of Kubernetes' values to be created whose owners and deletion times cannot be read.
     pub opaque: usize,
@@ -75,9 +79,9 @@ impl Skip {
     pub fn reason(self) -> &'static str {
         match self {
             Skip::BarePod => "it is a Pod without a controller, and would run a second time",
-            Skip::WasDeleting => "it was being deleted at that moment already",
+            Skip::WasDeleting => "it was being deleted at that moment already: pass an earlier --at",
             Skip::OfPod => "it belongs to a Pod",
-            Skip::Replaced => "the key was created anew, and holds another object now",
+            Skip::Replaced => "the key was created anew, and holds another value now: to get the old one, delete it",
             Skip::StillDeleting => "it is still being deleted: run this command again once it is gone",
             Skip::NoOwner => "its owner neither exists nor comes back: add the owner's key",
             Skip::NoNamespace => "its namespace neither exists nor comes back: add --namespace",
@@ -87,7 +91,7 @@ impl Skip {
 
     /// Whether the key should have come back, so that the result is partial.
     pub fn is_loss(self) -> bool {
-        matches!(self, Skip::StillDeleting | Skip::NoOwner | Skip::NoNamespace | Skip::AddressInUse)
+        !matches!(self, Skip::BarePod | Skip::OfPod)
     }
 }
 
@@ -127,6 +131,9 @@ pub(super) fn exact(old: &Items, live: &Items) -> Plan {
         } else if then.zip(now).is_some_and(|(then, now)| then.bytes == now.bytes && !now.has_lease) {
             plan.existing += 1;
         } else {
+            let is_doomed =
+                |it: &Object| it.is_deleting && ["Namespace", "CustomResourceDefinition"].contains(&&*it.kind);
+            plan.doomed.extend(then.and_then(Item::object).is_some_and(is_doomed).then(|| key.clone()));
             let (value, revision) = (then.map(|it| it.bytes.clone()), now.map_or(0, |it| it.modified));
             plan.add(vec![Write { key: key.clone(), value, revision }], false);
         }
@@ -183,6 +190,9 @@ impl<'a> Planner<'a> {
                     || it.node_ports.iter().any(|it| ports.contains(it))
             });
             let is_bare = !owners(item).iter().any(|owner| owner.is_controller);
+            // A new namespace or definition serves as well as the old one, and so does what controllers put into it.
+            let place = selection.place(key);
+            let is_routine = selection.is_container(key) || WITH_NAMESPACE.contains(&(place.kind, place.name));
             if item.is_deleting() && selection.is_container(key) {
                 self.plan.refusals.insert(format!(
                     "{} was being deleted at that moment already, and would be deleted again: find the position of \
@@ -203,11 +213,15 @@ impl<'a> Planner<'a> {
                     continue;
                 }
                 (Some(now), None) if now.is_deleting() && !item.is_deleting() => Skip::StillDeleting,
-                (Some(now), None) if now.created != item.created && !now.is_same_object(item) => Skip::Replaced,
+                (Some(now), None) if now.created != item.created && !now.is_same_object(item) && !is_routine => {
+                    Skip::Replaced
+                }
                 (Some(now), transient) => {
                     self.plan.existing += 1;
-                    if transient.is_none() && now.created != item.created {
-                        self.plan.restored.insert(key.clone(), now.created);
+                    if transient.is_none() && !now.is_deleting() {
+                        let is_restored = now.created != item.created && now.is_same_object(item);
+                        let keys = if is_restored { &mut self.plan.restored } else { &mut self.plan.kept };
+                        keys.insert(key.clone(), now.created);
                     }
                     continue;
                 }
@@ -262,8 +276,11 @@ impl<'a> Planner<'a> {
         let known: BTreeSet<_> =
             live.iter().map(|(key, item)| (selection.place(key).kind, encoding(selection, key, item))).collect();
         // What an interrupted run has written does not count, so that the same command works again.
+        let is_restored = |key: &Bytes, now: &Item| {
+            old.get(key).is_some_and(|then| then.created != now.created && then.bytes == now.bytes)
+        };
         let inhabited: BTreeSet<_> =
-            live.keys().filter(|key| !old.contains_key(*key)).map(|key| selection.place(key).kind).collect();
+            live.iter().filter(|(key, now)| !is_restored(key, now)).map(|(key, _)| selection.place(key).kind).collect();
         let mut refusals = Vec::new();
         for (key, item) in &self.wanted {
             let kind = selection.place(key).kind;
@@ -276,7 +293,7 @@ impl<'a> Planner<'a> {
                 continue;
             }
             self.plan.opaque += usize::from(item.object().is_none());
-            if selection.volume_of(item).is_some_and(|volume| self.future(&volume).is_none()) {
+            if selection.volume_of(item).is_some_and(|volume| live.get(&volume).is_none_or(Item::is_deleting)) {
                 self.plan.without_volume.push((*key).clone());
             }
             containers.extend(selection.namespace_of(key));

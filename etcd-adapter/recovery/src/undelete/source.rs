@@ -35,6 +35,8 @@ enum Kept {
 #[derive(Clone, Copy)]
 pub struct Window {
     base: Position,
+    /// The time at which the replay begins, unless it begins with the journal's first entry.
+    pub(super) base_ms: Option<u64>,
     /// Where the changes of interest begin. The replay may begin earlier.
     pub start: End,
 }
@@ -134,8 +136,10 @@ impl Source {
         };
         let until = start.max(oldest.next());
         let base = self.bases.iter().copied().rfind(|base| *base < until).unwrap_or(oldest);
-        let time_ms = time_at(&*self.cut(Some(base), self.end.until).await?, until, self.end.until).await?;
-        Ok(Window { base, start: End { until, time_ms } })
+        let entries = self.cut(Some(base), self.end.until).await?;
+        let time_ms = time_at(&*entries, until, self.end.until).await?;
+        let base_ms = time_at(&*entries, base.next(), self.end.until).await?.filter(|_| base != Position::NONE);
+        Ok(Window { base, base_ms, start: End { until, time_ms } })
     }
 
     /// Replays up to a moment from its newest checkpoint.

@@ -90,6 +90,20 @@ fn a_namespace_selects_its_keys_and_no_others() {
 }
 
 #[test]
+fn a_part_of_a_selection_without_keys_is_named() {
+    let items = Items::from([plain(SHOP), plain("a/b/c"), definition("v1")]);
+    let without = |namespace: &str, name: &str| {
+        let definitions = ["widgets.example.com".into()];
+        let selection = Selection::new("/registry", &[namespace.into()], &definitions, &[name.into()], false).unwrap();
+        selection.part_without(&items).map(str::to_owned)
+    };
+    assert_eq!([without("shop", "/registry/a/"), without("b", "/registry/a/b/c")], [None, None]);
+    assert_eq!(without("typo", "/registry/a/").as_deref(), Some("typo"));
+    assert_eq!(without("shop", "/typo/").as_deref(), Some("/typo/"));
+    assert_eq!(without("shop", "/registry/a/b").as_deref(), Some("/registry/a/b"));
+}
+
+#[test]
 fn the_stores_own_keys_cannot_be_selected() {
     let select = |name: &str, is_prefix| Selection::new("/registry", &[], &[], &[name.into()], is_prefix);
     assert!(Selection::new("/registry", &[], &[], &[], false).is_err() && select("", true).is_err());
@@ -219,7 +233,10 @@ fn a_value_that_no_live_value_resembles_is_refused() {
         assert_refused(plan_of(&old, &[plain(SHOP), other.clone()], true), text);
         assert_refused(plan_of(&old, &[plain(SHOP)], false), "add --unverified");
         assert!(plan_of(&old, &[plain(SHOP)], true).refusals.is_empty());
-        assert!(plan_of(&old, &[plain(SHOP), same, other], false).refusals.is_empty());
+        assert!(plan_of(&old, &[plain(SHOP), same.clone(), other.clone()], false).refusals.is_empty());
+        // A live value counts also if it is in the selection, and was written anew since the moment.
+        let wide = [old.to_vec(), vec![(other.0.clone(), same.1)]].concat();
+        assert_refused(plan_of(&wide, &[plain(SHOP), other], true), text);
     }
     assert_refused(plan_of(&[("/acme/pods/a/a".into(), plain("pods/a/a").1)], &[], true), "--etcd-prefix");
 }
@@ -232,6 +249,9 @@ fn an_exact_plan_compares_revisions_and_spares_leases() {
     let plan = plan::exact(&old.into(), &live.into());
     let writes: Vec<_> = plan.writes().map(|it| (name(&it.key), it.value.is_some(), it.revision)).collect();
     assert_eq!(writes, [("changed", true, 5), ("deleted", true, 0), ("new", false, 5)]);
+    let doomed =
+        with(SHOP, |it| (it["kind"], it["metadata"]["deletionTimestamp"]) = ("Namespace".into(), "now".into()));
+    assert_eq!(plan::exact(&[doomed].into(), &Items::new()).doomed.len(), 1);
 }
 
 enum Did {
