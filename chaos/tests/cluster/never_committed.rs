@@ -15,7 +15,9 @@ use crate::support::{ClusterTest, eventually};
 /// Isolates the leader, and sends it `count` entries that it cannot replicate. The other nodes continue in a later
 /// term, and the old leader is killed. Returns the test, the old leader's number, and the file and offset of each
 /// unreplicated entry, in order.
-async fn cut_off(options: Options, count: u64, entry_bytes: usize) -> (ClusterTest, usize, Vec<(PathBuf, u64)>) {
+async fn cut_off(mut options: Options, count: u64, entry_bytes: usize) -> (ClusterTest, usize, Vec<(PathBuf, u64)>) {
+    // The client leaves the old leader as soon as it is replaced, and must have sent all entries by then.
+    options.flags.extend(["--election-min=1s", "--election-max=2s"].map(str::to_owned));
     let mut test = ClusterTest::begin_with(Options { links: true, ..options }).await;
     let old = test.leader().await;
     // Open the append stream before the isolation, so that it is connected to the old leader. That leader keeps

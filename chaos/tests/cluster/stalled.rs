@@ -11,8 +11,8 @@ use crate::support::{append, start_with_proxies};
 
 #[tokio::test]
 async fn streams_continue_after_a_full_inflight_budget() {
-    // The test isolates the leader for three seconds, and needs it to accept entries all that time. An isolated leader
-    // stops accepting entries after one election timeout, so use a long timeout.
+    // The test isolates the leader for two seconds, and needs it to accept entries all that time. The followers replace
+    // a silent leader after a third of the longest election timeout, so use a long timeout.
     let flags = ["--inflight-max=96MiB", "--election-min=5s", "--election-max=10s"];
     let flags = flags.map(str::to_owned).into();
     let cluster = Cluster::start(Options { links: true, flags, ..Options::default() }).await.unwrap();
@@ -29,7 +29,7 @@ async fn streams_continue_after_a_full_inflight_budget() {
     let payload = bytes::Bytes::from(vec![7; 2 << 20]);
     let appends = writers.iter().flat_map(|writer| [(); 45].map(|()| writer.append(Entry::new(payload.clone()))));
     let healed = async {
-        sleep(Duration::from_secs(3)).await;
+        sleep(Duration::from_secs(2)).await;
         cluster.heal();
     };
     let answered = timeout(Duration::from_secs(60), async { tokio::join!(join_all(appends), healed).0 });

@@ -58,7 +58,12 @@ const MESSAGE_BYTES: usize = 4 << 20;
 
 #[tokio::test]
 async fn unread_answers_do_not_hold_the_shared_budget() {
-    let (cluster, journal, leader) = start_with_proxies("shared").await;
+    // Long timeouts, so that the followers do not replace the leader while it is isolated.
+    let flags = ["--election-min=3s", "--election-max=8s"].map(str::to_owned).into();
+    let cluster = Cluster::start(Options { links: true, flags, ..Options::default() }).await.unwrap();
+    let journal = cluster.journal("shared").await.unwrap();
+    append(&journal, "first").await.unwrap();
+    let leader = cluster.leader_of(journal.id()).await.unwrap();
     // Isolate the leader, so that nothing commits. The first entry of each client then stays in flight, and together
     // these entries use up the node's inflight budget. The clients' second entries wait for free budget.
     cluster.isolate(leader);
