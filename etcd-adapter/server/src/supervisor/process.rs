@@ -7,6 +7,7 @@ use std::io::{self, Write};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
+use std::path::PathBuf;
 use std::process::ExitStatus;
 use std::sync::Arc;
 
@@ -111,9 +112,11 @@ impl AdapterProcess {
     /// Whether the process has used a processor since the last call, or waits for one. Such a process is busy or
     /// starved, and not frozen. Also true if the kernel does not tell.
     pub fn has_run(&mut self) -> bool {
-        let stat = self.process.id().and_then(|id| std::fs::read_to_string(format!("/proc/{id}/stat")).ok());
-        let Some((is_runnable, ticks)) = stat.as_deref().and_then(activity) else { return true };
-        std::mem::replace(&mut self.ticks, ticks) != ticks || is_runnable
+        let read = |dir: PathBuf| activity(&std::fs::read_to_string(dir.join("stat")).ok()?);
+        let Some(dir) = self.process.id().map(|id| PathBuf::from(format!("/proc/{id}"))) else { return true };
+        let Some(((_, ticks), threads)) = read(dir.clone()).zip(dir.join("task").read_dir().ok()) else { return true };
+        let waits = threads.flatten().filter_map(|thread| read(thread.path())).any(|(is_runnable, _)| is_runnable);
+        std::mem::replace(&mut self.ticks, ticks) != ticks || waits
     }
 
     pub async fn ended(&mut self) -> io::Result<ExitStatus> {
@@ -127,7 +130,7 @@ impl AdapterProcess {
     }
 }
 
-/// Reads from a process's file `stat` whether its main thread is runnable, and its time in user and kernel mode.
+/// Reads from the file `stat` of a thread or a process whether that thread is runnable, and its time in user and kernel mode.
 fn activity(stat: &str) -> Option<(bool, u64)> {
     // The name of the process, in parentheses, may contain any character.
     let fields: Vec<_> = stat.rsplit_once(')')?.1.split_whitespace().collect();
