@@ -2,7 +2,7 @@
 //! control messages. The control connection carries two long-lived streams: one for votes, and one for all other
 //! control messages. Without these streams, openraft would open a stream for every heartbeat.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -55,19 +55,21 @@ pub const MESSAGE_BYTES_MAX: usize = (16 << 20) + (64 << 10);
 /// How long a slow answer is remembered.
 const SLOW_ANSWER_WINDOW: Duration = Duration::from_secs(60);
 
-/// The slowest recent answer of any peer to a call that needs no disk: when it came, and how long it took.
+/// The recent answers of all peers to calls that need no disk: when each came, and how long it took. An answer is kept
+/// only while all later ones were faster, so the first is the slowest.
 #[derive(Default)]
-struct SlowestAnswer(Mutex<Option<(Instant, Duration)>>);
+struct SlowestAnswer(Mutex<VecDeque<(Instant, Duration)>>);
 
 impl SlowestAnswer {
     fn get(&self) -> Duration {
-        self.0.lock().filter(|(at, _)| at.elapsed() < SLOW_ANSWER_WINDOW).map_or(Duration::ZERO, |(_, took)| took)
+        let answers = self.0.lock();
+        answers.iter().find(|(at, _)| at.elapsed() < SLOW_ANSWER_WINDOW).map_or(Duration::ZERO, |(_, took)| *took)
     }
 
     fn note(&self, took: Duration) {
-        if took >= self.get() {
-            *self.0.lock() = Some((Instant::now(), took));
-        }
+        let mut answers = self.0.lock();
+        answers.retain(|(at, earlier)| *earlier > took && at.elapsed() < SLOW_ANSWER_WINDOW);
+        answers.push_back((Instant::now(), took));
     }
 }
 
@@ -313,6 +315,18 @@ mod tests {
 
     use super::*;
     use crate::raft::fake_peer::{self, FakePeer};
+
+    #[tokio::test(start_paused = true)]
+    async fn each_slow_answer_counts_for_a_minute() {
+        let (slowest, seconds) = (SlowestAnswer::default(), Duration::from_secs);
+        slowest.note(seconds(5));
+        tokio::time::advance(seconds(58)).await;
+        slowest.note(seconds(1));
+        for expected in [5, 1, 0] {
+            assert_eq!(slowest.get(), seconds(expected));
+            tokio::time::advance(seconds(40)).await;
+        }
+    }
 
     #[tokio::test]
     async fn the_heartbeats_of_all_groups_share_one_stream() {
