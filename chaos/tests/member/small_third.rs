@@ -19,7 +19,9 @@ async fn two_members_and_a_small_node_survive_the_loss_of_any_one() {
         ("/etc/journal/ca.crt", ca.display().to_string()),
         ("/etc/journal/tls.crt", cert.display().to_string()),
         ("/etc/journal/tls.key", key.display().to_string()),
+        ("/etc/journal/rules.toml", members.path("rules.toml")),
         ("cp1,cp2,small", "m0,m1,m7".to_owned()),
+        (r#""cp1", "cp2", "small""#, r#""m0", "m1", "m7""#.to_owned()),
     ];
     let block = |language: &str, number: usize| {
         let text = PAGE.split(&format!("```{language}")).nth(number + 1).unwrap().split("```").next().unwrap();
@@ -33,6 +35,7 @@ async fn two_members_and_a_small_node_survive_the_loss_of_any_one() {
         tokio::task::spawn_blocking(move || run(&mut shell)).await.unwrap()
     };
     std::fs::write(members.path("journal.toml"), block("toml", 0)).unwrap();
+    std::fs::write(members.path("rules.toml"), block("toml", 1)).unwrap();
     let start_small = || {
         let mut node = Command::new(sibling_program("journal-server").unwrap());
         node.args(["--config", &members.path("journal.toml")]);
