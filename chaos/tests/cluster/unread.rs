@@ -13,7 +13,7 @@ use proto::journal as wire;
 use proto::journal::journal_client::JournalClient;
 use tokio::time::{sleep, timeout};
 
-use crate::support::{FromAnotherAddress, append, start_with_proxies};
+use crate::support::{FromAnotherAddress, append};
 
 /// A client with a tiny HTTP/2 flow-control window. After two or three unread answers, the node cannot send more.
 async fn client_of(cluster: &Cluster, leader: usize) -> JournalClient<Channel> {

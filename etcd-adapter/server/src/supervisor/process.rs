@@ -7,7 +7,6 @@ use std::io::{self, Write};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
-use std::path::PathBuf;
 use std::process::ExitStatus;
 use std::sync::Arc;
 
