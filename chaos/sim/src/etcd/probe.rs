@@ -41,6 +41,13 @@ struct PiecesProbe {
     journal: Arc<dyn Journal>,
     adapter: String,
     uploads: Uploads,
+}
+
+/// The append stream of a checkpoint.
+struct UploadProbe {
+    appender: Box<dyn Appender>,
+    adapter: String,
+    uploads: Uploads,
     /// Pieces that the adapter has sent.
     sent: AtomicU32,
 }
@@ -191,7 +198,6 @@ impl Journal for JournalProbe {
             journal: self.journal.checkpoint(id),
             adapter: self.adapter().to_owned(),
             uploads: self.uploads.clone(),
-            sent: AtomicU32::new(0),
         })
     }
 }
@@ -218,17 +224,12 @@ impl ReadJournal for PiecesProbe {
 #[async_trait]
 impl Journal for PiecesProbe {
     async fn append(&self, piece: Entry) -> Result<Position, AppendError> {
-        let is_last = Manifest::decode(&piece.payload).is_ok_and(|manifest| manifest.is_some());
-        self.uploads.pass(&self.adapter, Step::Piece(self.sent.fetch_add(1, Ordering::Relaxed))).await;
-        let appended = self.journal.append(piece).await;
-        if is_last && appended.is_ok() {
-            self.uploads.pass(&self.adapter, Step::Written).await;
-        }
-        appended
+        self.journal.append(piece).await
     }
 
     async fn appender(&self) -> Result<Box<dyn Appender>, Error> {
-        self.journal.appender().await
+        let (appender, adapter, uploads) = (self.journal.appender().await?, self.adapter.clone(), self.uploads.clone());
+        Ok(Box::new(UploadProbe { appender, adapter, uploads, sent: AtomicU32::new(0) }))
     }
 
     async fn trim(&self, before: Position) -> Result<Position, Error> {
@@ -245,6 +246,31 @@ impl Journal for PiecesProbe {
 
     fn checkpoint(&self, id: JournalId) -> Arc<dyn Journal> {
         self.journal.checkpoint(id)
+    }
+}
+
+#[async_trait]
+impl Appender for UploadProbe {
+    async fn append(&self, pieces: Vec<Entry>) -> Vec<Ticket> {
+        let mut tickets = Vec::new();
+        for piece in pieces {
+            let is_last = Manifest::decode(&piece.payload).is_ok_and(|manifest| manifest.is_some());
+            self.uploads.pass(&self.adapter, Step::Piece(self.sent.fetch_add(1, Ordering::Relaxed))).await;
+            tickets.extend(self.appender.append(vec![piece]).await);
+            if let Some(last) = tickets.pop_if(|_| is_last) {
+                let (appended, (answer, ticket)) = (last.await, Ticket::new());
+                if appended.is_ok() {
+                    self.uploads.pass(&self.adapter, Step::Written).await;
+                }
+                let _ = answer.send(appended);
+                tickets.push(ticket);
+            }
+        }
+        tickets
+    }
+
+    fn term(&self) -> u64 {
+        self.appender.term()
     }
 }
 

@@ -1,19 +1,25 @@
 //! Writes the pieces of a checkpoint into its journal, and reads them back.
 //!
 //! An upload must not slow down clients. So the threads that serve clients do none of the reading and compressing.
-//! Pieces are appended one at a time, and after each step of work the task rests three times as long as the step took.
-//! So a checkpoint uses at most a quarter of the disks' time and of one core, however fast the disks are. This limits
-//! the rate without any setting. After a minute, the share rises to a half, because the journal grows until the
-//! checkpoint is registered, and the snapshot keeps compacted rows in the store.
+//! After each step of that work, the task rests three times as long as the step took, so a checkpoint uses at most a
+//! quarter of one core. This is a rate limit without any setting. After a minute, the share rises to a half, because
+//! the journal grows until the checkpoint is registered, and the snapshot keeps compacted rows in the store.
 //!
-//! The next rows are encoded while the pieces of the last ones are appended (pipelining, one step ahead).
+//! Pieces are pipelined, so the distance to the nodes does not limit the rate. If the nodes' disks cannot keep up, the
+//! pipeline fills. The task then waits for all answers, and rests after that wait as it does after a step of work. So
+//! slow disks keep most of their time for clients.
+//!
+//! The pieces must be in the journal in order, each once. An [`Appender`] keeps their order, and [`Upload::write`]
+//! succeeds only if every piece was acknowledged. A piece with an unknown outcome is not sent again, because it may be
+//! in the journal already. The upload fails instead, and the checkpoint is never registered.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::StreamExt;
-use journal_client::{Entry, Journal, TailEntry};
+use futures::{FutureExt, StreamExt};
+use journal_client::{Appender, Entry, Journal, TailEntry, Ticket};
 use parking_lot::Mutex;
 use proto::Position;
 use tokio::time::{Instant, sleep, timeout};
@@ -32,6 +38,9 @@ const HURRY_AFTER: Duration = Duration::from_secs(60);
 /// The longest rest. Other adapters treat a checkpoint as abandoned if it gets no new piece for a long time, so this
 /// limit is far below that time.
 const REST_MAX: Duration = Duration::from_secs(10);
+/// Bytes of unanswered pieces at which the pipeline is full. That is enough for 40 MB/s if an append takes 50 ms. More
+/// would lengthen the wait of a client's write behind the pieces.
+const IN_FLIGHT_BYTES_MAX: u64 = 2 << 20;
 /// Longest wait for the next part of a checkpoint that is read back.
 const READ_BACK_MAX: Duration = Duration::from_secs(30);
 /// Interval between two progress lines in the log.
@@ -102,6 +111,9 @@ pub struct Upload {
     journal: Arc<dyn Journal>,
     drive: Drive,
     progress: Arc<Mutex<Progress>>,
+    /// The unanswered pieces, oldest first, each with its length.
+    in_flight: VecDeque<(Ticket, u64)>,
+    /// Bytes of the acknowledged pieces.
     pub bytes: u64,
     /// The position after the last piece.
     pub end: Position,
@@ -113,67 +125,72 @@ pub struct Upload {
 impl Upload {
     pub fn new(journal: Arc<dyn Journal>, drive: Drive, progress: Arc<Mutex<Progress>>) -> Upload {
         let (end, rested, logged) = (Position::NONE, Duration::ZERO, Instant::now());
-        Upload { journal, drive, progress, bytes: 0, end, rested, began: logged, logged }
+        Upload { journal, drive, progress, in_flight: VecDeque::new(), bytes: 0, end, rested, began: logged, logged }
     }
 
     /// Appends all pieces. Returns the content hash of the rows in them.
     pub async fn write(&mut self, mut source: SnapshotPieces) -> Result<u128, GivenUp> {
-        let (drive, mut pieces) = (self.drive, Vec::new());
+        let appender = self.journal.appender().await?;
         loop {
             let began = Instant::now();
-            let next = drive.run(move || {
+            let next = self.drive.run(move || {
                 let encoded = source.next();
                 (source, encoded)
             });
-            let next = async move { (next.await, began.elapsed()) };
-            let ((next, took), appended) = tokio::join!(next, self.append_all(pieces));
-            appended?;
             let encoded;
-            (source, encoded) = next.ok_or(Closed::Stopped)?;
-            let encoded = encoded?;
-            self.rest_after(began, took).await;
-            let Some(encoded) = encoded else { break };
-            pieces = encoded;
+            (source, encoded) = next.await.ok_or(Closed::Stopped)?;
+            let took = began.elapsed();
+            let Some(pieces) = encoded? else { break };
+            self.send(&*appender, pieces).await?;
+            self.rest_after(took).await;
         }
         let SnapshotPieces { encoder, manifest, .. } = source;
-        for piece in encoder.finish(manifest)? {
-            self.append(piece).await?;
-        }
+        self.send(&*appender, encoder.finish(manifest)?).await?;
+        self.drain().await?;
         Ok(manifest.content_hash)
     }
 
-    async fn append_all(&mut self, pieces: Vec<Bytes>) -> Result<(), GivenUp> {
+    /// Sends pieces. Waits for answers only if the pipeline is full.
+    async fn send(&mut self, appender: &dyn Appender, pieces: Vec<Bytes>) -> Result<(), GivenUp> {
         for piece in pieces {
-            self.append(piece).await?;
+            while self.take_answer().now_or_never().transpose()? == Some(true) {}
+            if self.in_flight.iter().map(|(_, bytes)| bytes).sum::<u64>() >= IN_FLIGHT_BYTES_MAX {
+                self.drain().await?;
+            }
+            let bytes = piece.len() as u64;
+            let tickets = appender.append(vec![Entry::new(piece)]).await;
+            self.in_flight.extend(tickets.into_iter().map(|ticket| (ticket, bytes)));
         }
         Ok(())
     }
 
-    /// Appends one piece. An unknown outcome is an error and is not retried, because the piece may be in the journal
-    /// already, and a retry would duplicate it.
-    async fn append(&mut self, piece: Bytes) -> Result<(), GivenUp> {
+    /// Waits until all pieces are acknowledged, and then rests.
+    async fn drain(&mut self) -> Result<(), GivenUp> {
         let began = Instant::now();
-        let bytes = piece.len() as u64;
-        self.end = self.journal.append(Entry::new(piece)).await?.next();
-        self.bytes += bytes;
+        while self.take_answer().await? {}
+        self.rest_after(began.elapsed()).await;
+        Ok(())
+    }
+
+    /// Waits until the oldest unanswered piece is acknowledged. Returns false if there is none. May be cancelled,
+    /// because the piece stays in the list until its answer has come.
+    async fn take_answer(&mut self) -> Result<bool, GivenUp> {
+        let Some((ticket, bytes)) = self.in_flight.front_mut() else { return Ok(false) };
+        self.end = ticket.await?.next();
+        self.bytes += *bytes;
+        self.in_flight.pop_front();
         self.progress.lock().written_bytes = self.bytes;
         if self.logged.elapsed() > LOG_EVERY {
             self.logged = Instant::now();
             tracing::info!(bytes = self.bytes, "writing the checkpoint");
         }
-        self.rest(began).await;
-        Ok(())
+        Ok(true)
     }
 
-    /// Rests after a step of work that began at this time.
-    async fn rest(&mut self, began: Instant) {
-        self.rest_after(began, began.elapsed()).await;
-    }
-
-    /// The same for a step that may have ended earlier. The time since its end counts as rest.
-    async fn rest_after(&mut self, began: Instant, took: Duration) {
+    /// Rests after a step of work that took this long.
+    async fn rest_after(&mut self, took: Duration) {
         let factor = if self.began.elapsed() < HURRY_AFTER { REST_FACTOR } else { 1 };
-        let rest = (took + (factor * took).min(REST_MAX)).saturating_sub(began.elapsed());
+        let rest = (factor * took).min(REST_MAX);
         self.rested += rest;
         sleep(rest).await;
     }
@@ -184,8 +201,8 @@ impl Upload {
         let mut tail = self.journal.tail(start).await?;
         let mut reading = PieceReader { decoder: Decoder::new()?, content_hash: 0 };
         loop {
-            let began = Instant::now();
             let run = timeout(READ_BACK_MAX, tail.next()).await.ok().flatten().ok_or(GivenUp::Silent)??;
+            let began = Instant::now();
             let next = self.drive.run(move || {
                 let manifest = reading.read(&run.entries);
                 (reading, manifest)
@@ -196,7 +213,7 @@ impl Upload {
                 let is_right = [manifest.content_hash, reading.content_hash] == [content_hash; 2];
                 return if is_right { Ok(()) } else { Err(GivenUp::Different) };
             }
-            self.rest(began).await;
+            self.rest_after(began.elapsed()).await;
         }
     }
 }

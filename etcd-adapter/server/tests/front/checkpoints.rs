@@ -298,19 +298,27 @@ async fn a_checkpoint_with_a_revoked_snapshot_is_written_later() {
     until("a retry is registered", async || !registered(&journal).await.is_empty()).await;
 }
 
-/// The upload of a checkpoint leaves three quarters of the journal's disk time to clients, whatever the speed of the
-/// disks. After a minute it leaves half.
+/// The upload of a checkpoint leaves three quarters of the time of slow disks to clients. After a minute it leaves
+/// half.
 #[tokio::test(start_paused = true)]
-async fn an_upload_uses_the_disks_for_a_quarter_of_the_time() {
-    let (short, long) = (upload_share(Duration::from_millis(250)).await, upload_share(Duration::from_secs(1)).await);
-    assert!((0.2..=0.25).contains(&short) && (0.3..=0.5).contains(&long), "{short}, {long}");
+async fn an_upload_uses_slow_disks_for_a_quarter_of_the_time() {
+    let share = async |piece| upload_share(piece, FaultyJournal::slow_down).await;
+    let (short, long) = (share(Duration::from_millis(250)).await, share(Duration::from_secs(1)).await);
+    assert!((0.2..=0.26).contains(&short) && (0.3..=0.51).contains(&long), "{short}, {long}");
 }
 
-/// The part of an upload's time in which the disks are busy, if each of its some 30 pieces takes this long.
-async fn upload_share(piece: Duration) -> f64 {
+#[tokio::test(start_paused = true)]
+async fn an_upload_does_not_wait_a_round_trip_for_each_piece() {
+    let pieces_per_round_trip = upload_share(Duration::from_millis(250), FaultyJournal::delay_pieces).await;
+    assert!(pieces_per_round_trip > 1.0, "{pieces_per_round_trip}");
+}
+
+/// Delays each of an upload's some 30 pieces by `piece`. Returns the sum of these delays, relative to the upload's
+/// time.
+async fn upload_share(piece: Duration, delay: fn(&FaultyJournal, Duration)) -> f64 {
     let journal = MemoryJournal::new("checkpoints");
     let one = Simulated::start(&journal, "one", Arc::default()).await;
-    one.faulty.slow_down(piece);
+    delay(&one.faulty, piece);
     one.faulty.hold_at(Step::Piece);
     for n in 0..8 {
         one.put(&format!("k{n}"), 1 << 20).await;

@@ -17,7 +17,7 @@ use journal_client::{
 use parking_lot::Mutex;
 use proto::{JournalId, Position};
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep_until};
 
 /// One adapter's connection to a journal, into which a test can inject faults. Clones share the faults.
 #[derive(Clone)]
@@ -27,6 +27,10 @@ pub struct FaultyJournal {
     holds_at: Arc<Mutex<Option<Step>>>,
     /// How long the nodes' disks take to write a piece of a checkpoint.
     piece_takes: Arc<Mutex<Duration>>,
+    /// How long the answer to a piece travels after the piece is written.
+    round_trip: Arc<Mutex<Duration>>,
+    /// Whether `journal` holds the pieces of a checkpoint.
+    has_pieces: bool,
     /// The next piece of a checkpoint is stored with a flipped bit. The entry's checksum is computed after the flip, so
     /// the journal does not notice.
     corrupts_piece: Arc<AtomicBool>,
@@ -63,6 +67,8 @@ impl FaultyJournal {
             journal: Arc::new(journal.clone()),
             holds_at: Arc::default(),
             piece_takes: Arc::default(),
+            round_trip: Arc::default(),
+            has_pieces: false,
             corrupts_piece: Arc::default(),
             corrupts_put: Arc::default(),
             silenced: watch::Sender::new(0),
@@ -121,6 +127,10 @@ impl FaultyJournal {
 
     pub fn slow_down(&self, piece_takes: Duration) {
         *self.piece_takes.lock() = piece_takes;
+    }
+
+    pub fn delay_pieces(&self, round_trip: Duration) {
+        *self.round_trip.lock() = round_trip;
     }
 
     /// Whether traffic is held. After `hold_at`, this shows that the adapter has reached the given step.
@@ -202,23 +212,16 @@ impl ReadJournal for FaultyJournal {
 
 #[async_trait]
 impl Journal for FaultyJournal {
-    /// Adapters use this method only for the pieces of checkpoints.
-    async fn append(&self, mut entry: Entry) -> Result<Position, AppendError> {
-        let is_manifest = Manifest::decode(&entry.payload).is_ok_and(|manifest| manifest.is_some());
-        self.reach_step(if is_manifest { Step::Manifest } else { Step::Piece }).await;
-        let takes = *self.piece_takes.lock();
-        sleep(takes).await;
-        if self.corrupts_piece.swap(false, Ordering::SeqCst) {
-            let mut piece = entry.payload.to_vec();
-            piece[entry.payload.len() / 2] ^= 1;
-            entry = Entry::new(piece);
-        }
+    async fn append(&self, entry: Entry) -> Result<Position, AppendError> {
         self.journal.append(entry).await
     }
 
     async fn appender(&self) -> Result<Box<dyn Appender>, Error> {
         self.wait_while_held().await;
         let inner = self.journal.appender().await?;
+        if self.has_pieces {
+            return Ok(Box::new(Pieces { faulty: self.clone(), inner, busy_until: Mutex::new(Instant::now()) }));
+        }
         Ok(Box::new(Stream { faulty: self.clone(), inner }))
     }
 
@@ -238,7 +241,46 @@ impl Journal for FaultyJournal {
     }
 
     fn checkpoint(&self, id: JournalId) -> Arc<dyn Journal> {
-        Arc::new(FaultyJournal { journal: self.journal.checkpoint(id), ..self.clone() })
+        Arc::new(FaultyJournal { journal: self.journal.checkpoint(id), has_pieces: true, ..self.clone() })
+    }
+}
+
+/// The append stream of a checkpoint.
+struct Pieces {
+    faulty: FaultyJournal,
+    inner: Box<dyn Appender>,
+    /// When the nodes' disks will have written the pieces that were sent so far.
+    busy_until: Mutex<Instant>,
+}
+
+#[async_trait]
+impl Appender for Pieces {
+    async fn append(&self, entries: Vec<Entry>) -> Vec<Ticket> {
+        let mut tickets = Vec::new();
+        for mut entry in entries {
+            let is_manifest = Manifest::decode(&entry.payload).is_ok_and(|manifest| manifest.is_some());
+            self.faulty.reach_step(if is_manifest { Step::Manifest } else { Step::Piece }).await;
+            if self.faulty.corrupts_piece.swap(false, Ordering::SeqCst) {
+                let mut piece = entry.payload.to_vec();
+                piece[entry.payload.len() / 2] ^= 1;
+                entry = Entry::new(piece);
+            }
+            let written = Instant::now().max(*self.busy_until.lock()) + *self.faulty.piece_takes.lock();
+            *self.busy_until.lock() = written;
+            let answered = written + *self.faulty.round_trip.lock();
+            let outcome = self.inner.append(vec![entry]).await.remove(0);
+            let (answer, ticket) = Ticket::new();
+            tokio::spawn(async move {
+                sleep_until(answered).await;
+                let _ = answer.send(outcome.await);
+            });
+            tickets.push(ticket);
+        }
+        tickets
+    }
+
+    fn term(&self) -> u64 {
+        self.inner.term()
     }
 }
 
