@@ -7,7 +7,6 @@ use anyhow::Context;
 use etcd_load::Profile;
 use journal_client::ReadJournal;
 use local_cluster::{Deployment, procfs};
-use tokio::time::{sleep, timeout};
 
 use super::super::{Comparison, Figure, Plan, Table, list, median, print_step, range};
 use super::scene::{self, closed_loop};
@@ -18,8 +17,6 @@ const OBJECT_BYTES: usize = 1024;
 const SIZES: [u64; 3] = [100_000, 1_000_000, 5_000_000];
 /// Minimum number of journal entries after the checkpoint.
 const TAIL: u64 = 100_000;
-/// Timeout for writing the checkpoint. A checkpoint of 5 million objects takes a few minutes.
-const UPLOAD_MAX: Duration = Duration::from_secs(1800);
 
 pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let mut medians = Vec::new();
@@ -86,15 +83,7 @@ async fn prepare(scene: &Deployment, objects: u64) -> anyhow::Result<(u64, u64)>
     scene::fill(scene, objects, OBJECT_BYTES).await?;
     scene::checkpoint_after(scene, 1).await?;
     let journal = scene::journal(scene).await?;
-    let registered = async {
-        loop {
-            if let Some(checkpoint) = journal.describe().await?.checkpoints.iter().find_map(|it| it.registered) {
-                return anyhow::Ok(checkpoint);
-            }
-            sleep(Duration::from_millis(100)).await;
-        }
-    };
-    let checkpoint = timeout(UPLOAD_MAX, registered).await.context("the adapter registered no checkpoint")??;
+    let (_, checkpoint) = scene::first_checkpoint(scene).await?;
     scene::checkpoint_after(scene, NEVER).await?;
     loop {
         let tail = journal.check_tail().await?.tail.0 - checkpoint.position.0 - 1;

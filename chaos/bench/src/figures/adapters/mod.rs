@@ -17,6 +17,7 @@ mod snapshot;
 mod tiers;
 mod tool;
 mod undelete;
+mod unordered;
 mod zones;
 
 pub use scene::closed_loop;
@@ -59,6 +60,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) {
         table.record_part("memory", result);
     }
     failover::measure(plan, table).await;
+    unordered::measure(plan, table).await;
     zones::measure(plan, table).await;
     if plan.wants(&flood::NAMES) {
         let result = flood::measure(plan, table).await;

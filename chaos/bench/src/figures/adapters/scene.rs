@@ -8,14 +8,23 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 use etcd_load::{Commits, LoadPlan, Outcome, Profile};
 use etcd_state::command::{self, Command};
-use futures::StreamExt;
-use journal_client::{ReadJournal, RemoteJournal};
+use futures::{StreamExt, TryStreamExt, stream};
+use journal_client::{ReadJournal, Registered, RemoteJournal};
 use local_cluster::members::{Program, Stock};
 use local_cluster::{Deployment, Server, Setup};
+use proto::etcd::{PutRequest, RequestOp, TxnRequest, request_op};
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
+use tokio::time::{sleep, timeout};
 
 use super::super::plan::{ADAPTER_WARM_UP, Plan};
 
 const COLD_START_MAX: Duration = Duration::from_secs(600);
+/// Timeout for writing a checkpoint. A checkpoint of 5 million objects takes a few minutes.
+const UPLOAD_MAX: Duration = Duration::from_secs(1800);
+/// Puts that [`fill_in_random_order`] has in flight.
+const FILL_PUTS: usize = 1024;
 /// A quota of 8 GiB on both sides, because a benchmark's load would use up the default in a few minutes.
 const QUOTA: &str = "--quota-backend-bytes=8589934592";
 /// The default name of the adapters' journal.
@@ -46,7 +55,11 @@ pub fn adapter_setup(plan: &Plan, count: usize) -> Setup {
 }
 
 pub fn etcd_setup(plan: &Plan, stock: &Stock) -> Setup {
-    Deployment::members(3).below(&plan.dir).stock(stock.clone()).flags([QUOTA, "--log-level=error"])
+    members_setup(plan, stock, 3)
+}
+
+pub fn members_setup(plan: &Plan, stock: &Stock, count: usize) -> Setup {
+    Deployment::members(count).below(&plan.dir).stock(stock.clone()).flags([QUOTA, "--log-level=error"])
 }
 
 pub async fn adapters(plan: &Plan, count: usize) -> anyhow::Result<Deployment> {
@@ -110,6 +123,29 @@ pub async fn fill(scene: &Deployment, objects: u64, value_bytes: usize) -> anyho
     load(scene, "objects", closed_loop(Profile::Get, 256, objects, value_bytes, 1)).await.map(drop)
 }
 
+/// Writes `objects` objects below `/registry/pods/`, in random order, `puts` of them in each revision.
+pub async fn fill_in_random_order(
+    scene: &Deployment,
+    objects: u64,
+    value_bytes: usize,
+    puts: usize,
+) -> anyhow::Result<()> {
+    let (kv, mut rng) = (scene[0].client().kv, StdRng::seed_from_u64(1));
+    let mut numbers: Vec<u64> = (0..objects).collect();
+    numbers.shuffle(&mut rng);
+    let txns = numbers.chunks(puts).map(|numbers| {
+        let put = |number: &u64| {
+            let key = format!("/registry/pods/namespace-{:05}/pod-{number:010}", number / 1000).into();
+            let put = PutRequest { key, value: etcd_load::value(&mut rng, value_bytes).into(), ..Default::default() };
+            RequestOp { request: Some(request_op::Request::RequestPut(put)) }
+        };
+        let (mut kv, txn) =
+            (kv.clone(), TxnRequest { success: numbers.iter().map(put).collect(), ..Default::default() });
+        async move { kv.txn(txn).await.map(drop) }
+    });
+    stream::iter(txns).buffer_unordered(FILL_PUTS / puts).try_collect().await.context("cannot write the objects")
+}
+
 /// If the load needs commit times, reads the journal at its leader and records the time at which each put appears
 /// there. Returns only on an error.
 async fn record_commits(scene: &Deployment, commits: Option<Commits>) -> anyhow::Result<()> {
@@ -147,6 +183,21 @@ pub async fn checkpoint_after(scene: &Deployment, tail_bytes: u64) -> anyhow::Re
     scene[0].set_flag("checkpoint-tail-bytes", &tail_bytes.to_string());
     scene[0].start()?;
     scene[0].wait_ready_within(COLD_START_MAX).await
+}
+
+/// Waits until a checkpoint is registered. Returns when it was begun, in milliseconds since 1970, and its record.
+pub async fn first_checkpoint(scene: &Deployment) -> anyhow::Result<(u64, Registered)> {
+    let journal = journal(scene).await?;
+    let registered = async {
+        loop {
+            let checkpoints = journal.describe().await?.checkpoints;
+            if let Some(first) = checkpoints.iter().find_map(|it| Some((it.begun_ms, it.registered?))) {
+                return Ok(first);
+            }
+            sleep(Duration::from_millis(100)).await;
+        }
+    };
+    timeout(UPLOAD_MAX, registered).await.context("the adapter registered no checkpoint")?
 }
 
 /// Stops the first adapter and deletes its store. Then starts the adapter again, and returns how long it takes to

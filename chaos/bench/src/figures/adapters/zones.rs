@@ -15,20 +15,35 @@ use super::scene::{self, closed_loop};
 const FAR: Duration = Duration::from_millis(10);
 const NEAR: Duration = Duration::from_millis(4);
 const GRACE: Duration = Duration::from_secs(20);
+const CHECKPOINT: &str = "zones_checkpoint";
+const CHECKPOINT_OBJECTS: u64 = 400_000;
 
 /// A figure's name, description, unit and target, if it has one. A figure in `x` is relative to etcd.
 type Row = (&'static str, &'static str, &'static str, Option<f64>);
 
-const ALONE: [Row; 2] = [
+const PUTS: [Row; 2] = [
     ("zones_put", "10 ms between zones, one client in the worst zone: p50 of a put", "round trips", Some(1.35)),
-    ("zones_get", "the same: p50 of a linearizable get", "round trips", Some(1.35)),
+    ("zones_put_p99", "the same: p99, relative to etcd", "x", None),
 ];
-const BUSY: [Row; 1] = [(
-    "zones_txn",
-    "4 ms between zones, 32 clients in each: p50 of Kubernetes' transactions, relative to etcd",
-    "x",
-    Some(0.7),
-)];
+const GETS: [Row; 3] = [
+    (
+        "zones_get",
+        "10 ms between zones, one client in the worst zone: p50 of a linearizable get",
+        "round trips",
+        Some(1.35),
+    ),
+    ("zones_get_p99_leader", "the same in the leader's zone: p99, relative to etcd", "x", Some(1.0)),
+    ("zones_get_p99_follower", "the same in the worse of the other zones: p99, relative to etcd", "x", Some(1.0)),
+];
+const BUSY: [Row; 2] = [
+    (
+        "zones_txn",
+        "4 ms between zones, 32 clients in each: p50 of Kubernetes' transactions, relative to etcd",
+        "x",
+        Some(0.7),
+    ),
+    ("zones_txn_p99", "the same: p99, relative to etcd", "x", None),
+];
 const KUBERNETES: [Row; 3] = [
     (
         "zones_kubernetes_write",
@@ -41,8 +56,22 @@ const KUBERNETES: [Row; 3] = [
 ];
 
 pub async fn measure(plan: &Plan, table: &mut Table) {
-    let result = compare(plan, table, &ALONE, FAR, async |scene| alone(plan, scene).await).await;
-    table.record_part("one client in zones", result);
+    let result = compare(plan, table, &PUTS, FAR, async |scene| {
+        let (p50, [leader, follower]) = alone(plan, scene, Profile::Put).await?;
+        Ok(vec![p50, leader.max(follower)])
+    });
+    let result = result.await;
+    table.record_part("puts of one client in zones", result);
+    let result = compare(plan, table, &GETS, FAR, async |scene| {
+        let (p50, [leader, follower]) = alone(plan, scene, Profile::Get).await?;
+        Ok(vec![p50, leader, follower])
+    });
+    let result = result.await;
+    table.record_part("gets of one client in zones", result);
+    if plan.wants(&[CHECKPOINT]) {
+        let result = checkpoint(plan, table).await;
+        table.record_part("a checkpoint in zones", result);
+    }
     let result = compare(plan, table, &BUSY, NEAR, async |scene| busy(plan, scene).await).await;
     table.record_part("many clients in zones", result);
     let result = compare(plan, table, &KUBERNETES, FAR, async |scene| kubernetes(&plan.repository, scene).await).await;
@@ -89,26 +118,58 @@ async fn compare(
     Ok(())
 }
 
-/// Round trips of a put and of a get, in the zone that needs most.
-async fn alone(plan: &Plan, scene: &Deployment) -> anyhow::Result<Vec<f64>> {
-    let mut worst = vec![0.0; 2];
+/// The round trips of one client's calls. Returns the p50 in the worst zone, and the p99 in the leader's zone and in
+/// the worse of the other two.
+async fn alone(plan: &Plan, scene: &Deployment, profile: Profile) -> anyhow::Result<(f64, [f64; 2])> {
+    let leader = scene::leaders_endpoint(scene).await?;
+    let (mut worst_p50, mut worst_p99) = (0.0_f64, [0.0_f64; 2]);
     for endpoint in scene.endpoints() {
-        for (profile, worst) in [Profile::Put, Profile::Get].into_iter().zip(&mut worst) {
-            let load = closed_loop(profile, 1, 16, 256, plan.adapter_duration_s);
-            let outcome =
-                scene::load(scene, "one client", LoadPlan { endpoints: vec![endpoint.clone()], ..load }).await?;
-            let round_trips = outcome.all.p50_us as f64 / FAR.as_micros() as f64;
-            eprintln!("    {endpoint}, {profile:?}: {round_trips:.2}");
-            *worst = f64::max(*worst, round_trips);
-        }
+        let load = closed_loop(profile, 1, 16, 256, plan.adapter_duration_s);
+        let outcome = scene::load(scene, "one client", LoadPlan { endpoints: vec![endpoint.clone()], ..load }).await?;
+        let zone = usize::from(endpoint != leader);
+        eprintln!("    a {}'s zone: {}", ["leader", "follower"][zone], outcome.all.line());
+        let [p50, p99] = [outcome.all.p50_us, outcome.all.p99_us].map(|us| us as f64 / FAR.as_micros() as f64);
+        (worst_p50, worst_p99[zone]) = (worst_p50.max(p50), worst_p99[zone].max(p99));
     }
-    Ok(worst)
+    ensure!(scene::leaders_endpoint(scene).await? == leader, "the leader has changed");
+    Ok((worst_p50, worst_p99))
 }
 
-/// The p50 in milliseconds.
+/// The p50 and the p99 in milliseconds.
 async fn busy(plan: &Plan, scene: &Deployment) -> anyhow::Result<Vec<f64>> {
     let load = LoadPlan { connections: 6, ..closed_loop(Profile::Txn, 96, 10_000, 256, plan.adapter_duration_s) };
-    Ok(vec![scene::load(scene, "transactions", load).await?.all.p50_us as f64 / 1e3])
+    let all = scene::load(scene, "transactions", load).await?.all;
+    Ok(vec![all.p50_us as f64 / 1e3, all.p99_us as f64 / 1e3])
+}
+
+/// The rate of a checkpoint, from its beginning to its registration. Its writer was restarted, and so belongs to no
+/// zone any more: all nodes are far from it.
+async fn checkpoint(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
+    let (mut rates, mut megabytes) = (Vec::new(), 0.0);
+    for number in 1..=plan.pairs {
+        print_step(format!("run {number} of {}: a checkpoint of {CHECKPOINT_OBJECTS} objects in zones", plan.pairs));
+        let scene = scene::adapter_setup(plan, 3).zones(FAR).flags(["--checkpoint-tail-bytes=0"]).start().await?;
+        scene::fill_in_random_order(&scene, CHECKPOINT_OBJECTS, 1024, 128).await?;
+        scene::checkpoint_after(&scene, 1).await?;
+        let (begun_ms, checkpoint) = scene::first_checkpoint(&scene).await?;
+        megabytes = checkpoint.bytes as f64 / 1e6;
+        rates.push(megabytes * 1e3 / checkpoint.registered_ms.saturating_sub(begun_ms) as f64);
+        scene.stop().await?;
+    }
+    table.push(Figure {
+        name: CHECKPOINT.into(),
+        what: format!(
+            "10 ms between zones, a checkpoint of {CHECKPOINT_OBJECTS} objects of 1 KiB: compressed bytes a second, \
+             from its beginning to its registration"
+        )
+        .into(),
+        unit: "MB/s",
+        comparison: Comparison::AtLeast,
+        target: 15.0,
+        note: format!("{}; {megabytes:.0} MB", range(&rates, 1)),
+        value: Some(median(rates)),
+    });
+    Ok(())
 }
 
 /// Milliseconds of an update and of a get, and seconds for the jobs. Two of three API servers stand in a follower's

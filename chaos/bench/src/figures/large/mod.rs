@@ -3,6 +3,7 @@
 
 mod store;
 
+use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -12,6 +13,7 @@ use etcd_load::{LoadPlan, Profile};
 use etcd_replica::config::FORGET_AFTER;
 use etcd_replica::partitions::KUBERNETES_KEY;
 use journal_client::ReadJournal;
+use local_cluster::sibling_program;
 use proto::etcd::{CompactionRequest, PutRequest, RangeRequest};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -32,6 +34,10 @@ pub async fn measure(plan: &Plan, table: &mut Table) {
     if plan.wants(&["large_start"]) {
         let result = start(plan, table).await;
         table.record_part("a start with 8 GB", result);
+    }
+    if plan.wants(&["large_reopen"]) {
+        let result = reopen(plan, table).await;
+        table.record_part("a start with a store of 4 GB", result);
     }
     if plan.wants(&["large_count"]) {
         let result = count(plan, table).await;
@@ -87,6 +93,46 @@ async fn start(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         );
         let rate = objects.bytes() as f64 / 1e6 / median(times);
         push(table, "large_start", what, rate, (Comparison::AtLeast, 270.0, "MB/s"), note);
+        anyhow::Ok(())
+    };
+    let result = run.await;
+    store.stop().await;
+    result
+}
+
+/// Starts an adapter with its store, in turns on all cores and on one. On one core it reads the store with one thread.
+async fn reopen(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
+    let objects = objects(plan, 4_000_000_000 / 4096, 4096, true);
+    // With a need this large, the disk of a small machine gets one node. The nodes take no part in this figure.
+    let needs = Needs { memory: objects.bytes() * 3 / 4, disk: [objects.bytes() * 5 / 4, objects.bytes() * 5] };
+    let store = LargeStore::start(plan, "large_reopen", needs, 0).await?;
+    let run = async {
+        let (program, dir) = (sibling_program("etcd-adapter")?, plan.fresh("one-core")?);
+        let on_one_core = dir.path().join("etcd-adapter");
+        let first_core = "$(taskset -pc $$ | sed 's/.*: //; s/[,-].*//')";
+        std::fs::write(
+            &on_one_core,
+            format!("#!/bin/sh\nexec taskset -c {first_core} '{}' \"$@\"\n", program.display()),
+        )?;
+        std::fs::set_permissions(&on_one_core, std::fs::Permissions::from_mode(0o755))?;
+        store.phase("fill", store.fill(objects, 0..objects.count)).await?;
+        // Not measured, because the store may still have compactions to do after the fill.
+        store.restart(objects, true).await?;
+        let (mut one, mut all) = (Vec::new(), Vec::new());
+        for _ in 0..plan.pairs {
+            for (program, times) in [(&on_one_core, &mut one), (&program, &mut all)] {
+                store.adapter.set_program(program.clone());
+                times.push(store.restart(objects, true).await?.as_secs_f64());
+            }
+        }
+        let what = format!(
+            "an adapter with its store, {:.1} GB of objects of 4 KiB: speed from the start of the process to ready, \
+             relative to a start on one core",
+            gb(objects.bytes())
+        );
+        let ratios: Vec<f64> = one.iter().zip(&all).map(|(one, all)| one / all).collect();
+        let note = format!("{}; {} s, on one core {} s", range(&ratios, 2), range(&all, 1), range(&one, 1));
+        push(table, "large_reopen", what, median(ratios), (Comparison::AtLeast, 1.5, "x"), note);
         anyhow::Ok(())
     };
     let result = run.await;
