@@ -1,5 +1,7 @@
 //! Which callers learn the names of keys from `etcd-adapter usage`.
 
+use std::process::Command;
+
 use local_cluster::{Deployment, Options, TIMEOUT, get, run};
 use proto::authpb::Permission;
 use proto::authpb::permission::Type;
@@ -13,7 +15,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 /// The tenant `alice` may use the keys below `/alice/`.
-async fn only_root_learns_keys(deployment: Deployment, program: &str) {
+async fn only_root_learns_keys(deployment: Deployment) {
     let (server, channel) = (&deployment[0], deployment.client(0).channel);
     let mut auth = AuthClient::new(channel.clone());
     auth.role_add(AuthRoleAddRequest { name: "alice".into() }).await.unwrap();
@@ -37,8 +39,14 @@ async fn only_root_learns_keys(deployment: Deployment, program: &str) {
     KvClient::new(channel).put(put).await.unwrap();
 
     let endpoints = format!("--endpoints={}", server.endpoint());
-    let usage =
-        |args: &[&str]| run(deployment.tool(program, &["usage", &endpoints]).args(args).env_remove("ETCDCTL_USER"));
+    let usage = |args: &[&str]| {
+        let mut command = if deployment.has_nodes() {
+            deployment.tool("etcd-adapter", &[])
+        } else {
+            Command::new(server.bin().join("etcd"))
+        };
+        run(command.args(["usage", &endpoints]).args(args).env_remove("ETCDCTL_USER"))
+    };
     let shown = usage(&["/", "--user=root:secret"]).unwrap();
     assert!(shown.contains(r"  /payroll/\x1b[2Jbob"), "{shown}");
     for args in [&["/"][..], &["/", "--user=alice:secret"], &["/alice/", "--user=alice:secret"]] {
@@ -58,10 +66,10 @@ async fn only_root_learns_keys(deployment: Deployment, program: &str) {
 #[tokio::test]
 async fn an_adapter_names_keys_only_to_root() {
     let setup = Deployment::separate(1).nodes(Options { nodes: Some(1), ..Options::default() });
-    only_root_learns_keys(setup.flags(["--bcrypt-cost=4"]).start().await.unwrap(), "etcd-adapter").await;
+    only_root_learns_keys(setup.flags(["--bcrypt-cost=4"]).start().await.unwrap()).await;
 }
 
 #[tokio::test]
 async fn a_member_names_keys_only_to_root() {
-    only_root_learns_keys(Deployment::members(1).flags(["--bcrypt-cost=4"]).start().await.unwrap(), "etcd").await;
+    only_root_learns_keys(Deployment::members(1).flags(["--bcrypt-cost=4"]).start().await.unwrap()).await;
 }
