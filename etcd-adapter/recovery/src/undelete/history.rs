@@ -1,7 +1,7 @@
 //! The changes of a selection, and the moment before its newest deletions.
 //!
 //! A deletion *begins* when an object gets a deletion time, or when a key disappears without one. Deletions belong
-//! together until one of two things happens: none follows for [`QUIET_MS`] while no namespace or definition is being
+//! together until one of two things happens: none follows for `QUIET_MS` while no namespace or definition is being
 //! deleted, or a deleted object comes back. Keys that an undelete always skips do not count.
 
 use std::collections::{BTreeMap, BTreeSet};
