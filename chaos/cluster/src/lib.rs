@@ -19,6 +19,7 @@ pub mod check;
 mod client;
 mod cluster;
 mod deployment;
+mod eventually;
 mod http;
 pub mod installed;
 pub mod kubernetes;
@@ -40,6 +41,7 @@ mod zones;
 
 pub use cluster::{Cluster, Options};
 pub use deployment::{Deployment, Setup, tempdir_in_memory};
+pub use eventually::{Attempt, PATIENCE, eventually};
 pub use http::{Page, get};
 pub use journal_client::transport::Channel;
 pub use node::Node;
