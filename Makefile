@@ -21,7 +21,7 @@ DIR ?= $(CURDIR)/data
 # Flags for `local-cluster`, as in: make run ARGS="--nodes 5 --base-port 7400"
 ARGS ?=
 # From outside the clone, so that cargo does not read .cargo/config.toml, which names the libraries for development.
-RELEASE = cd / && env $$("$(CURDIR)/.ci/openssl") \
+RELEASE = cd / && env $$("$(CURDIR)/.ci/build/openssl") \
 	$(CARGO) build --manifest-path "$(CURDIR)/Cargo.toml" --target-dir "$(TARGET)" --release --locked
 
 help: ## list these commands
@@ -37,14 +37,14 @@ demo: prepare ## switch etcd to the journal under a real kube-apiserver, break t
 	@echo "==> the demo needs etcd and Kubernetes, and puts them into ~/.cache unless they are there"
 	@echo "    etcd is built with Go, which apt-get installs if it is missing"
 	@echo "    Kubernetes comes from conda-forge if micromamba is in PATH, and is otherwise built with Go, too"
-	@.ci/go
+	@.ci/peers/go
 	@echo "==> building the programs and the demo (the first time takes some minutes)"
 	@$(CARGO) build --workspace --locked --bin journal-server --bin journal --bin etcd-adapter --test kubernetes
 	@PROGRAMS_ARE_BUILT=1 $(CARGO) test --workspace --locked --quiet --test kubernetes -- \
 		--ignored --nocapture --test-threads=1 demo::
 
 release: ## build the optimised programs for this machine
-	@.ci/prepare tools
+	@.ci/build/prepare tools
 	@echo "==> building the optimised programs in $(TARGET)/release (RocksDB alone takes a quarter of an hour)"
 	@$(RELEASE) --package journal-server --package etcd-adapter
 	@ln -f "$(TARGET)/release/etcd-adapter" "$(TARGET)/release/etcd"
@@ -59,18 +59,18 @@ endif
 	@[ -z "$$COSIGN_KEY" ] || .ci/dist/sign
 
 docs: ## build the docs into a site with search, and check its links
-	@.ci/site
+	@.ci/dist/site
 
 test: prepare ## the tests to run after a change; they need nothing that `make run` does not
-	@.ci/test
+	@.ci/test/quick
 
 t: prepare ## the tests whose names contain T, as in: make t T=a_killed_leader
-	@.ci/test-one "$(T)"
+	@.ci/test/one "$(T)"
 
 test-all: ## what CI runs: also lints, long tests, and other people's programs, which it installs
-	@.ci/peers --list
+	@.ci/peers/all --list
 	@$(MAKE) --no-print-directory test
-	@.ci/test-all
+	@.ci/test/long
 
 test-kubernetes: prepare ## Kubernetes' own control plane on adapters (needs Go; the first build takes minutes)
 	@chaos/peers/kubernetes/build >/dev/null
@@ -86,7 +86,7 @@ test-machines: ## its last part: installs the release in dist on kubeadm cluster
 	@chaos/machines/conformance
 
 soak: prepare ## the randomized tests, for hours: crash cases, simulation seeds, cluster faults
-	@.ci/soak
+	@.ci/test/soak
 
 figures: release ## measure every figure, against etcd on the same disk
 	@$(RELEASE) --package chaos
@@ -94,7 +94,7 @@ figures: release ## measure every figure, against etcd on the same disk
 	@exec "$(TARGET)/release/chaos" figures $(ARGS)
 
 verify: prepare ## CI's static checks: format, lints, documentation, dependencies; changes no file
-	@.ci/verify
+	@.ci/check/verify
 
 fix: ## fix the findings of `make verify` that tools can fix
 	$(CARGO) fmt --all
@@ -102,4 +102,4 @@ fix: ## fix the findings of `make verify` that tools can fix
 	$(CARGO) fmt --all
 
 prepare:
-	@.ci/prepare
+	@.ci/build/prepare

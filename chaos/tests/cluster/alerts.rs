@@ -244,7 +244,7 @@ fn only_outages_and_data_at_risk_page() {
 /// The directory of prometheus and promtool.
 fn programs() -> Option<PathBuf> {
     let found =
-        Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.ci/prometheus")).stderr(Stdio::inherit()).output();
+        Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.ci/peers/prometheus")).stderr(Stdio::inherit()).output();
     let found = String::from_utf8(found.unwrap().stdout).unwrap();
     if found.is_empty() {
         skipped("alerts and dashboards: there is no Prometheus");

@@ -178,7 +178,7 @@ async fn printed_once(mut command: std::process::Command, is_expected: impl Fn(&
 }
 
 fn find_browser() -> Option<String> {
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../.ci/browser");
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../.ci/peers/browser");
     let found = std::process::Command::new(script).stderr(Stdio::inherit()).output().unwrap();
     Some(String::from_utf8(found.stdout).unwrap().trim().to_owned()).filter(|program| !program.is_empty())
 }

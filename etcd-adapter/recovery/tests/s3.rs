@@ -84,7 +84,7 @@ fn make_directory(port: u16, path: &str) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn any_moment_is_restored_from_an_s3_server() {
-    let found = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../.ci/conda"))
+    let found = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../.ci/peers/conda"))
         .arg("weed")
         .stderr(Stdio::inherit())
         .output();

@@ -75,7 +75,7 @@ impl Site {
     }
 
     fn create() -> anyhow::Result<Site> {
-        run(&mut Command::new(repository().join(".ci/machine-tools"))).map_err(|printed| anyhow!(printed))?;
+        run(&mut Command::new(repository().join(".ci/peers/machine-tools"))).map_err(|printed| anyhow!(printed))?;
         // This may run cargo, which needs the host's network.
         machine::programs()?;
         let dir = tempfile::Builder::new().prefix("site-").tempdir()?;

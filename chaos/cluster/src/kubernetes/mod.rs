@@ -52,7 +52,7 @@ impl Programs {
 
     /// Installs conda-forge's binaries if they do not exist yet. `None` if that is not possible on this machine.
     pub fn prebuilt(repository: &Path) -> anyhow::Result<Option<Programs>> {
-        let script = repository.join(".ci/conda");
+        let script = repository.join(".ci/peers/conda");
         let found = Command::new(&script).arg("kube-apiserver").stderr(std::process::Stdio::inherit()).output();
         let found = found.with_context(|| format!("cannot run {}", script.display()))?;
         let server = PathBuf::from(String::from_utf8_lossy(&found.stdout).trim());
