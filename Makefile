@@ -1,11 +1,11 @@
 # The project's commands. `make` alone lists them.
 #
 # Build output goes to CARGO_TARGET_DIR if that is set, else to ./target. Apart from that, these commands write only to
-# the caches that the scripts in .ci name, to the cluster's own directory (DIR), and to dist.
+# the caches that the scripts in .ci name, to .cargo/rocksdb, to the cluster's directory (DIR), and to dist.
 
 SHELL := /bin/sh
 .DEFAULT_GOAL := help
-.PHONY: help run demo release dist docs test t test-all test-kubernetes test-machines soak figures verify fix prepare
+.PHONY: help run demo test t verify test-all release dist more prepare fix docs figures test-kubernetes test-machines soak
 
 export TARGET := $(abspath $(or $(CARGO_TARGET_DIR),target))
 CARGO ?= cargo
@@ -20,12 +20,12 @@ endif
 DIR ?= $(CURDIR)/data
 # Flags for `local-cluster`, as in: make run ARGS="--nodes 5 --base-port 7400"
 ARGS ?=
-# From outside the clone, so that cargo does not read .cargo/config.toml, which names the libraries for development.
-RELEASE = cd / && env $$("$(CURDIR)/.ci/build/openssl") \
-	$(CARGO) build --manifest-path "$(CURDIR)/Cargo.toml" --target-dir "$(TARGET)" --release --locked
+# The profile of the tests that run a real Kubernetes. Cargo.toml explains it.
+OPTIMISED = --workspace --locked --profile optimised
 
-help: ## list these commands
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+# A comment with two signs lists its command here, and one with three signs lists it only in `make more`.
+help:
+	@awk -F ':.* ## ' '/^[a-z-]+:.* ## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 run: prepare ## build, start three nodes and an adapter on this machine, stop them with Ctrl-C
 	@echo "==> building journal-server, journal, etcd-adapter and local-cluster (the first time takes some minutes)"
@@ -38,15 +38,28 @@ demo: prepare ## switch etcd to the journal under a real kube-apiserver, break t
 	@echo "    etcd is built with Go, which apt-get installs if it is missing"
 	@echo "    Kubernetes comes from conda-forge if micromamba is in PATH, and is otherwise built with Go, too"
 	@.ci/peers/go
-	@echo "==> building the programs and the demo (the first time takes some minutes)"
-	@$(CARGO) build --workspace --locked --bin journal-server --bin journal --bin etcd-adapter --test kubernetes
-	@PROGRAMS_ARE_BUILT=1 $(CARGO) test --workspace --locked --quiet --test kubernetes -- \
+	@echo "==> building the optimised programs and the demo (the first time takes some minutes)"
+	@$(CARGO) build $(OPTIMISED) --bin journal-server --bin journal --bin etcd-adapter --test kubernetes
+	@PROGRAMS_ARE_BUILT=1 $(CARGO) test $(OPTIMISED) --quiet --test kubernetes -- \
 		--ignored --nocapture --test-threads=1 demo::
 
-release: ## build the optimised programs for this machine
-	@.ci/build/prepare tools
-	@echo "==> building the optimised programs in $(TARGET)/release (RocksDB alone takes a quarter of an hour)"
-	@$(RELEASE) --package journal-server --package etcd-adapter
+test: prepare ## the tests to run after a change; they need nothing that `make run` does not
+	@.ci/test/quick
+
+t: prepare ## the tests whose names contain T, as in: make t T=a_killed_leader
+	@.ci/test/one "$(T)"
+
+verify: prepare ## CI's static checks: format, lints, documentation, dependencies; changes no file
+	@.ci/check/verify
+
+test-all: ## what CI runs: also lints, long tests, and other people's programs, which it installs
+	@.ci/peers/all --list
+	@$(MAKE) --no-print-directory test
+	@.ci/test/long
+
+release: prepare ## build the optimised programs for this machine, to measure them
+	@echo "==> building the optimised programs in $(TARGET)/release"
+	@$(CARGO) build --release --locked --package journal-server --package etcd-adapter
 	@ln -f "$(TARGET)/release/etcd-adapter" "$(TARGET)/release/etcd"
 
 dist: ## build a release into dist: archives, packages, images, chart (settings: .ci/dist/common)
@@ -58,48 +71,37 @@ else
 endif
 	@[ -z "$$COSIGN_KEY" ] || .ci/dist/sign
 
-docs: ## build the docs into a site with search, and check its links
+more: ## list the rarer commands
+	@awk -F ':.* ### ' '/^[a-z-]+:.* ### / { printf "  make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+
+prepare: ### install what a build needs, after which plain cargo works; the other commands do this, too
+	@.ci/build/prepare
+
+fix: prepare ### fix the findings of `make verify` that tools can fix
+	$(CARGO) fmt --all
+	$(CARGO) clippy --workspace --all-targets --locked --fix --allow-dirty --allow-staged
+	$(CARGO) fmt --all
+
+docs: ### build the docs into a site with search, and check its links
 	@.ci/dist/site
 
-test: prepare ## the tests to run after a change; they need nothing that `make run` does not
-	@.ci/test/quick
+figures: release ### measure every figure, against etcd on the same disk
+	@$(CARGO) build --release --locked --package chaos
+	@chaos/peers/etcd/build
+	@exec "$(TARGET)/release/chaos" figures $(ARGS)
 
-t: prepare ## the tests whose names contain T, as in: make t T=a_killed_leader
-	@.ci/test/one "$(T)"
-
-test-all: ## what CI runs: also lints, long tests, and other people's programs, which it installs
-	@.ci/peers/all --list
-	@$(MAKE) --no-print-directory test
-	@.ci/test/long
-
-test-kubernetes: prepare ## Kubernetes' own control plane on adapters (needs Go; the first build takes minutes)
+test-kubernetes: prepare ### Kubernetes' own control plane on adapters (needs Go; the first build takes minutes)
 	@chaos/peers/kubernetes/build >/dev/null
-	@$(CARGO) build --workspace --locked --bins --test kubernetes
-	@$(CARGO) test --workspace --locked --test kubernetes -- --include-ignored --test-threads=1 --nocapture
+	@$(CARGO) build $(OPTIMISED) --bins --test kubernetes
+	@$(CARGO) test $(OPTIMISED) --test kubernetes -- --include-ignored --test-threads=1 --nocapture
 	@$(MAKE) --no-print-directory test-machines
 
-test-machines: ## its last part: installs the release in dist on kubeadm clusters (needs root, and `make dist` first)
+test-machines: ### its last part: installs the release in dist on kubeadm clusters (needs root, and `make dist` first)
 	@chaos/machines/chart
 	@chaos/machines/drop-in
 	@chaos/machines/packages new
 	@chaos/machines/packages existing
 	@chaos/machines/conformance
 
-soak: prepare ## the randomized tests, for hours: crash cases, simulation seeds, cluster faults
+soak: prepare ### the randomized tests, for hours: crash cases, simulation seeds, cluster faults
 	@.ci/test/soak
-
-figures: release ## measure every figure, against etcd on the same disk
-	@$(RELEASE) --package chaos
-	@chaos/peers/etcd/build
-	@exec "$(TARGET)/release/chaos" figures $(ARGS)
-
-verify: prepare ## CI's static checks: format, lints, documentation, dependencies; changes no file
-	@.ci/check/verify
-
-fix: ## fix the findings of `make verify` that tools can fix
-	$(CARGO) fmt --all
-	$(CARGO) clippy --workspace --all-targets --locked --fix --allow-dirty --allow-staged
-	$(CARGO) fmt --all
-
-prepare:
-	@.ci/build/prepare

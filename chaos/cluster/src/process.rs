@@ -141,7 +141,11 @@ fn build_programs(profile_dir: &Path) -> bool {
     let Some(cargo) = std::env::var_os("CARGO") else { return true };
     let mut command = Command::new(cargo);
     command.args(["build", "--quiet", "--workspace", "--bins", "--target-dir"]);
-    command.args(profile_dir.parent()).args(profile_dir.ends_with("release").then_some("--release"));
+    command.args(profile_dir.parent());
+    // Each profile has a directory of its name, except for the default one.
+    if !profile_dir.ends_with("debug") {
+        command.arg("--profile").args(profile_dir.file_name());
+    }
     // Cargo has set these for the test. Some build scripts read them, and would run again.
     for prefix in ["CARGO_PKG_", "CARGO_MANIFEST_", "OUT_DIR"] {
         remove_variables(&mut command, prefix);

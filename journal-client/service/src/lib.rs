@@ -13,9 +13,3 @@ pub mod service_manager;
 pub mod settings;
 pub mod stderr;
 pub mod values;
-
-// Every program links this crate, so this is the one place that keeps a slow RocksDB and jemalloc out of releases.
-const _: () = assert!(
-    cfg!(debug_assertions) || option_env!("DEVELOPMENT_LIBRARIES").is_none(),
-    "`.cargo/config.toml` names libraries that are hardly optimised: use `make release`"
-);
