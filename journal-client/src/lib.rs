@@ -2,16 +2,17 @@
 //! may not know how a node replicates or stores entries, or what a payload means.
 //!
 //! [`Journal`] is the contract, and [`ReadJournal`] its reading half. [`RemoteJournal`] implements it against a
-//! cluster, [`MemoryJournal`] within a process, and the [`conformance`] suite checks that both fulfil the contract.
+//! cluster, [`MemoryJournal`] within a process, and the `conformance` suite checks that both fulfil the contract.
 //!
 //! Only [`refusal`], the remote journal, `checkpoint` and `fuzz` use wire types, and only [`transport`] uses sockets.
 //! [`tls`] is here because both `journal-server` and `etcd-adapter` use it.
 
 mod channel;
 mod checkpoint;
+#[cfg(feature = "testing")]
 pub mod conformance;
 mod error;
-#[doc(hidden)]
+#[cfg(feature = "testing")]
 pub mod fuzz;
 mod identity;
 mod journal;

@@ -14,7 +14,7 @@
 
 pub mod api;
 pub mod config;
-#[doc(hidden)]
+#[cfg(feature = "testing")]
 pub mod fuzz;
 pub mod identity;
 pub mod journal;

@@ -94,7 +94,8 @@ fn as_user(program: &str) -> Command {
 
 #[tokio::test]
 async fn patroni_fails_over_postgresql_through_adapters() {
-    let found = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.ci/peers/patroni")).stderr(Stdio::inherit()).output();
+    let found =
+        Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.ci/peers/patroni")).stderr(Stdio::inherit()).output();
     let programs = String::from_utf8(found.unwrap().stdout).unwrap().trim().to_owned();
     if programs.is_empty() {
         return skipped("Patroni on adapters: there is no PostgreSQL");

@@ -12,6 +12,7 @@
 mod bolt;
 mod buckets;
 mod checksum;
+#[cfg(feature = "testing")]
 pub mod fuzz;
 mod reader;
 mod stamp;

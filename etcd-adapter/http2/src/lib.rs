@@ -13,6 +13,7 @@
 
 pub mod connection;
 pub mod frame;
+#[cfg(feature = "testing")]
 pub mod fuzz;
 mod head;
 pub mod hpack;

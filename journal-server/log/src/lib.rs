@@ -10,7 +10,7 @@
 
 pub mod disk;
 mod format;
-#[doc(hidden)]
+#[cfg(feature = "testing")]
 pub mod fuzz;
 pub mod inspect;
 mod log;

@@ -24,7 +24,7 @@ use journal_log::Kind;
 
 use super::Group;
 use crate::raft::outcomes::{AppendOutcomes, Settled};
-use crate::raft::{Flaw, Proposal, reading};
+use crate::raft::{Proposal, is_planted, reading};
 use crate::refusal::{Reason, Refusal};
 
 /// Limits the positions that one check reads. The check ends at the first client entry, so only trims, elections and
@@ -84,7 +84,7 @@ impl Condition {
             activity.count
         };
         if self.count.is_none() {
-            if !Flaw::QueueIgnored.is_planted() {
+            if !is_planted!(QueueIgnored) {
                 group.replica.flush_proposals().await?;
             }
             self.scan(group).await?;
@@ -102,7 +102,7 @@ impl Condition {
             let why = format!("position {at} is beyond the journal's tail, {tail}: pass a position that you have read");
             return Err(Refusal::new(Reason::Invalid, why));
         }
-        if Flaw::UncommittedIgnored.is_planted() {
+        if is_planted!(UncommittedIgnored) {
             end = group.progress().tail;
         }
         let untrimmed = || {

@@ -1,5 +1,5 @@
 //! Bugs that the simulation plants in the rules of `notices.rs`, `terms.rs`, `suspicion.rs` and `journal/condition.rs`,
-//! to prove that it would find them. No program that is released calls [`Flaw::plant`] or [`suspect_at_random`].
+//! to prove that it would find them. Only the feature `testing` compiles this module.
 
 use std::cell::Cell;
 use std::time::Duration;

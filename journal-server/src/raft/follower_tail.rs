@@ -8,7 +8,6 @@ use std::collections::BTreeSet;
 use journal_log::LogId;
 use proto::peer::{self, control_reply, control_request};
 
-use super::flaw::Flaw;
 use super::types::is_majority;
 use super::{ConfirmedTail, Replica, Role};
 use crate::refusal::{self, Refusal};
@@ -53,7 +52,7 @@ impl Replica {
         let mut tail = reply.tail;
         // Another follower may have delivered what the leader has announced, so the answer must include it. But it may
         // not be committed yet. Once this node's own tail covers it, it is.
-        if reply.announced_tail > tail && !Flaw::AnnouncedIgnored.is_planted() {
+        if reply.announced_tail > tail && !is_planted!(AnnouncedIgnored) {
             tail = reply.announced_tail;
             let progress = *self.progress.watch().wait_for(|progress| progress.tail >= tail).await.ok()?;
             // A later leader may have put anything at these positions, even the entry that closes the journal.

@@ -4,15 +4,29 @@
 //! (`state_machine`, over `state/`), a network (`network`, `peers`, `ingress`) and a runtime. Many of openraft's
 //! defaults do not suit this server. `traps.rs` lists these pitfalls and their tests.
 
+/// True if the simulation has planted this bug of `flaw.rs`. Without the feature `testing` it is the constant `false`,
+/// so no shipped program contains the bug.
+macro_rules! is_planted {
+    ($flaw:ident) => {{
+        #[cfg(feature = "testing")]
+        let is_planted = $crate::raft::Flaw::$flaw.is_planted();
+        #[cfg(not(feature = "testing"))]
+        let is_planted = false;
+        is_planted
+    }};
+}
+pub(crate) use is_planted;
+
 mod acknowledged;
 mod confirm;
 #[cfg(test)]
 pub(crate) mod fake_peer;
 mod feed;
+#[cfg(feature = "testing")]
 mod flaw;
 mod follower_tail;
 pub mod forks;
-#[doc(hidden)]
+#[cfg(feature = "testing")]
 pub mod fuzz;
 mod ingress;
 pub(crate) mod leader_contact;
@@ -34,7 +48,7 @@ mod types;
 
 pub use crate::raft::quarantine::QuarantinedNodes;
 pub use acknowledged::Acknowledged;
-#[doc(hidden)]
+#[cfg(feature = "testing")]
 pub use flaw::{Flaw, suspect_at_random};
 pub use ingress::ReplicationAdmission;
 pub use peers::{Dial, MESSAGE_BYTES_MAX, Peer, Peers, SenderIdentity};
@@ -295,11 +309,11 @@ impl Replica {
         // of this round, and waiting for them would add a round trip under load.
         let announced_tail = self.notices.announced_tail(status.term);
         claim.confirm(&status, || self.own_term()).await?;
-        if Flaw::AnnouncedAnswered.is_planted() {
+        if is_planted!(AnnouncedAnswered) {
             let Progress { start, tail, .. } = self.progress.get();
             return Ok(ConfirmedTail { start, tail: tail.max(announced_tail), term: status.term });
         }
-        if self.progress.get().tail < announced_tail && !Flaw::AnnouncedIgnored.is_planted() {
+        if self.progress.get().tail < announced_tail && !is_planted!(AnnouncedIgnored) {
             let settled = self.notices.settled(status.term, announced_tail, &self.progress);
             // Give up before the client does, so that it learns the reason.
             let why = "no follower has synced the newest entries, and one that is silent may have delivered them";

@@ -25,7 +25,6 @@ use openraft::type_config::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::flaw::Flaw;
 use super::progress::ProgressTracker;
 use super::types::{self, ServerMetrics, is_majority};
 
@@ -186,7 +185,7 @@ impl Announcer {
         loop {
             drop(has_readers.wait_for(|has_readers| *has_readers).await);
             let (own, theirs) = (*synced.borrow_and_update(), *sent.borrow_and_update());
-            let both = if Flaw::Unsynced.is_planted() { theirs } else { own.min(theirs) };
+            let both = if is_planted!(Unsynced) { theirs } else { own.min(theirs) };
             if let Some(notice) = both.filter(|both| self.announce(*both)) {
                 return notice;
             }
@@ -239,7 +238,7 @@ impl Drop for Announcer {
 }
 
 fn is_of_term(id: LogId, term: u64) -> bool {
-    id.term == term || Flaw::EarlierTerm.is_planted()
+    id.term == term || is_planted!(EarlierTerm)
 }
 
 /// The follower's side of one replication stream.

@@ -23,7 +23,6 @@ use openraft::raft::TransferLeaderRequest;
 use proto::peer::{self, PollReply, control_reply, control_request};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::flaw::{self, Flaw};
 use super::types::{self, is_majority};
 use super::{Replica, ReplicaStatus, Role};
 
@@ -96,7 +95,10 @@ impl Replica {
                 _ = broken.changed() => true,
                 () = sleep_until(due(checked)), if !leads => false,
             };
-            let whim = flaw::wrong_suspicion();
+            #[cfg(feature = "testing")]
+            let whim = super::flaw::wrong_suspicion();
+            #[cfg(not(feature = "testing"))]
+            let whim = None;
             if !is_broken && due(checked) > Instant::now() && whim.is_none() {
                 continue;
             }
@@ -196,7 +198,7 @@ fn should_campaign(own: u64, term: u64, configs: &[BTreeSet<u64>], replies: &BTr
     let agreeing = || replies.iter().filter(|(_, reply)| reply.suspected_term == term);
     let has_majority = is_majority(configs, &agreeing().map(|(node, _)| *node).collect());
     let has_leader = replies.values().map(vote).any(|vote| vote.committed && vote.term > term);
-    if has_leader || !(has_majority || Flaw::MinorityElects.is_planted()) {
+    if has_leader || !(has_majority || is_planted!(MinorityElects)) {
         return false;
     }
     let campaign = |node: u64, reply: &PollReply| Some(vote(reply)).filter(|it| it.node_id == node).map(|it| it.term);

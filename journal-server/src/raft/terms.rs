@@ -15,7 +15,6 @@ use parking_lot::Mutex;
 use proto::peer::{History, TermStart};
 use proto::{Mark, Position};
 
-use super::flaw::Flaw;
 use crate::process::offload::Offload;
 use crate::state;
 
@@ -96,7 +95,7 @@ impl Terms {
             Some(_) => Some(mark.since.0),
             None => entry.filter(|it| Mark::differ(checksum(it), mark.checksum)).map(|_| mark.position.0),
         };
-        position.filter(|_| !Flaw::ReadersUncompared.is_planted())
+        position.filter(|_| !is_planted!(ReadersUncompared))
     }
 }
 

@@ -18,7 +18,8 @@ impl Programs {
     /// Reports a skipped test if one cannot be installed.
     pub fn install() -> Option<Programs> {
         let (stock, etcdctl) = (stock("3.6")?, peer("etcdctl")?);
-        let (apiserver, prometheus) = (installed(".ci/peers/conda", &["kube-apiserver"])?, installed(".ci/peers/prometheus", &[])?);
+        let (apiserver, prometheus) =
+            (installed(".ci/peers/conda", &["kube-apiserver"])?, installed(".ci/peers/prometheus", &[])?);
         Some(Programs(vec![
             ("etcd", stock.etcd),
             ("etcdutl", stock.etcdutl),

@@ -9,6 +9,7 @@
 //! translates messages and errors with `to_json`.
 
 mod from_json;
+#[cfg(feature = "testing")]
 pub mod fuzz;
 mod requests;
 mod responses;

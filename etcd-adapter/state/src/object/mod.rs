@@ -4,6 +4,7 @@
 //! write any bytes, so a value that cannot be read is [`Value::Opaque`], and never an error. Time and memory are linear
 //! in the length of the value. The texts come from the value, so escape them before they reach a terminal.
 
+#[cfg(feature = "testing")]
 pub mod fuzz;
 mod json;
 mod protobuf;

@@ -4,6 +4,7 @@
 //! The calls are synchronous and may block. Call them on the writer's thread or on a thread for blocking work, never on
 //! a thread of the async runtime.
 
+#[cfg(feature = "testing")]
 pub mod fault;
 pub mod real;
 
