@@ -1,48 +1,10 @@
 //! Flags that several subcommands share.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use anyhow::Context;
-use clap::{ArgMatches, Args, Command, FromArgMatches};
 use etcd_recovery::work::WorkDir;
-use etcd_replica::config::{Journal, LoadError, journal_flags};
-
-/// An adapter's flags for its journal. They are checked only by [`JournalFlags::journal`], because some subcommands do
-/// not always need a journal.
-pub struct JournalFlags(ArgMatches);
-
-impl JournalFlags {
-    pub fn journal(&self) -> Result<Journal, LoadError> {
-        Journal::from_matches(&self.0)
-    }
-
-    /// With defaults for the variables that are not set.
-    pub fn journal_or(&self, variables: BTreeMap<String, String>) -> Result<Journal, LoadError> {
-        Journal::from_matches_or(&self.0, variables)
-    }
-}
-
-impl Args for JournalFlags {
-    fn augment_args(command: Command) -> Command {
-        command.args(journal_flags())
-    }
-
-    fn augment_args_for_update(command: Command) -> Command {
-        JournalFlags::augment_args(command)
-    }
-}
-
-impl FromArgMatches for JournalFlags {
-    fn from_arg_matches(matches: &ArgMatches) -> Result<JournalFlags, clap::Error> {
-        Ok(JournalFlags(matches.clone()))
-    }
-
-    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
-        self.0 = matches.clone();
-        Ok(())
-    }
-}
+pub use etcd_replica::config::JournalFlags;
 
 #[derive(clap::Args, Clone)]
 pub struct Work {

@@ -3,11 +3,11 @@
 use std::cmp::Reverse;
 
 use anyhow::Context;
+use etcd_replica::partitions::needs::size;
 use etcd_server::front::usage::{Client, Key, Part, SAMPLED, Totals, Usage, WALK_MAX};
 use http::Method;
 
 use crate::ask::each;
-use crate::capacity::needs::size;
 use crate::rescue::Access;
 
 #[derive(clap::Args)]

@@ -12,6 +12,7 @@ use etcd_recovery::transfer::unless_stopped;
 use etcd_recovery::work::WorkDir;
 use etcd_replica::config::{self, Config, Journal as JournalConfig, Source};
 use etcd_replica::partitions::Tier;
+use etcd_replica::partitions::needs::{self, size, tier_named};
 use etcd_replica::process::store_space;
 use etcd_server::adapter::Adapter;
 use futures::future::try_join_all;
@@ -20,7 +21,6 @@ use journal_service::values;
 use proto::JournalName;
 use tokio::time::sleep;
 
-use super::needs::{self, size, tier_named};
 use super::trial::Trial;
 use crate::archive::connect;
 use crate::flags::JournalFlags;

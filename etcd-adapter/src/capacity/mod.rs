@@ -5,7 +5,6 @@
 
 mod check;
 pub mod client;
-pub mod needs;
 pub mod partitions;
 mod text;
 pub mod tier;

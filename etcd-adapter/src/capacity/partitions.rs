@@ -6,13 +6,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use etcd_replica::partitions::needs::size;
 use etcd_replica::partitions::{Quota, TABLE_KEY, Table};
 use etcd_server::front::capacity::{Capacity, PartitionUsage};
 use futures::future::try_join_all;
 use tokio::time::{Instant, sleep};
 
 use super::client::{Client, Connection, Stored};
-use super::needs::size;
 use super::text;
 
 /// Interval between the two samples from which rates are computed.

@@ -1,13 +1,13 @@
 //! `etcd-adapter tier`: lists the tiers with the present use, and changes the tier of a running cluster.
 
 use anyhow::{Context, bail, ensure};
+use etcd_replica::partitions::needs::{self, size, tier_named};
 use etcd_replica::partitions::{TIERS, Table, Tier, Usage};
 use etcd_server::front::capacity::Capacity;
 use futures::future::join_all;
 use proto::etcd::Member;
 
 use super::client::{Client, Connection};
-use super::needs::{self, size, tier_named};
 use super::{check, text};
 
 #[derive(clap::Args)]

@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use etcd_load::{API_SERVERS, LoadPlan, Outcome, Profile};
 use etcd_recovery::transfer::Line;
+use etcd_replica::partitions::needs::size;
 use etcd_replica::partitions::{TABLE_KEY, Tier};
 use etcd_server::api::Shared;
 use futures::StreamExt;
@@ -17,8 +18,6 @@ use proto::etcd::kv_client::KvClient;
 use proto::etcd::{CompactionRequest, PutRequest, RequestOp, TxnRequest, request_op};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Channel;
-
-use super::needs::size;
 
 const OBJECT_BYTES: usize = 1024;
 /// What one version adds to the logical size: its value, its key of 30 bytes, and a fixed 64.

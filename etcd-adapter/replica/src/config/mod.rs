@@ -5,6 +5,7 @@
 //! the environment.
 
 mod auth;
+mod commands;
 mod file;
 mod flags;
 mod memory;
@@ -23,6 +24,7 @@ use etcd_http2::connection::Transport;
 
 pub use auth::{Auth, Tokens};
 use clap::ArgMatches;
+pub use commands::JournalFlags;
 pub use file::{load as load_yaml, parse as parse_file};
 pub use flags::{ETCD_FLAGS, FLAGS, command, with_two_dashes};
 use journal_client::tls::{FrontTls, Identity};

@@ -11,6 +11,7 @@ mod admission;
 mod deletion;
 mod in_force;
 mod lookup;
+pub mod needs;
 mod refresh;
 mod table;
 #[cfg(test)]

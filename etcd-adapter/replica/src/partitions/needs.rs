@@ -1,6 +1,6 @@
 //! What a tier needs of a machine, and sizes as people read them.
 
-use etcd_replica::partitions::{TIERS, Tier};
+use super::{TIERS, Tier};
 
 /// Parses the name of a tier on the command line.
 pub fn tier_named(name: &str) -> Result<&'static Tier, String> {
