@@ -1,6 +1,6 @@
 //! The program `chaos`, which benchmarks and simulates clusters on this machine. This crate owns only its command line,
-//! and the tests in `tests/` that run whole programs. It may not know what a figure or a world does: see
-//! [`chaos_bench`] and [`chaos_sim`]. No part of `chaos/` is shipped.
+//! the check of a tier, and the tests in `tests/` that run whole programs. It may not know what a figure or a world
+//! does: see [`chaos_bench`] and [`chaos_sim`]. No part of `chaos/` is shipped.
 
 mod commands;
 mod interpose;
@@ -27,6 +27,8 @@ enum Command {
     Load(commands::load::Args),
     /// Simulate whole clusters under faults, by seed.
     Sim(commands::sim::Args),
+    /// Before go-live: test whether this machine and the journal's nodes hold a tier.
+    TierCheck(commands::tier_check::Args),
     #[command(name = ping::SERVE, hide = true)]
     PingServer,
 }
@@ -37,6 +39,7 @@ fn main() -> std::process::ExitCode {
         Command::Figures(args) => commands::figures::run(args),
         Command::Load(args) => commands::load::run(args),
         Command::Sim(args) => commands::sim::run(args),
+        Command::TierCheck(args) => commands::tier_check::run(args),
         Command::PingServer => ping::serve(),
     };
     match done {

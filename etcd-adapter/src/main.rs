@@ -1,6 +1,6 @@
 //! The programs `etcd-adapter` and `etcd`, which are one file. This crate owns the command line, what the subcommands
-//! print, and the checks that only a subcommand runs (`compare`, `tier check`). It may not know how an entry is applied
-//! or a request is served: the libraries beside `src/` do that work.
+//! print, and the check that only `compare` runs. It may not know how an entry is applied or a request is
+//! served: the libraries beside `src/` do that work.
 //!
 //! Without a subcommand, the program is an adapter ([`etcd_server::program`]), and takes etcd's flags. The subcommands
 //! move states into and out of journals ([`etcd_recovery`]), and query running adapters. Under the name `etcd`, the
@@ -79,7 +79,7 @@ enum Command {
     RaiseLevel(level::Args),
     /// Show each partition's use, quota and write rate, or change the partition table
     Partitions(capacity::partitions::Args),
-    /// List the tiers with the present use, change the tier, or check whether hardware holds one
+    /// List the tiers with the present use, or change the tier
     Tier(capacity::tier::Args),
     /// Show what fills the store, which keys are written most, and what writes them
     Usage(usage::Args),

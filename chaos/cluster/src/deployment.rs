@@ -344,7 +344,7 @@ impl Deployment {
         local(self.ports.of(index / 5, 5 + index as u16 % 5))
     }
 
-    /// A command line of our tool `program`, which is `etcd-adapter` or `journal`. Its environment names the journal
+    /// A command line of our tool `program`, such as `etcd-adapter` or `journal`. Its environment names the journal
     /// nodes and a certificate for them, as an operator's shell does.
     pub fn tool(&self, program: &str, args: &[&str]) -> Command {
         let mut command = Command::new(sibling_program(program).expect("the deployment's programs are built"));

@@ -3,3 +3,4 @@
 pub mod figures;
 pub mod load;
 pub mod sim;
+pub mod tier_check;

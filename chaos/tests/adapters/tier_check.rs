@@ -1,4 +1,4 @@
-//! `etcd-adapter tier check`, with a hundredth of the smallest tier.
+//! `chaos tier-check`, with a hundredth of the smallest tier.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -8,8 +8,8 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 
 fn check(deployment: &Deployment, dir: &Path, duration: &str) -> Command {
-    let args = ["tier", "check", "small", "--divide-by=100", "--duration", duration, "--data-dir"];
-    let mut command = Command::from(deployment.tool("etcd-adapter", &args));
+    let args = ["tier-check", "small", "--divide-by=100", "--duration", duration, "--data-dir"];
+    let mut command = Command::from(deployment.tool("chaos", &args));
     command.arg(dir).kill_on_drop(true);
     command
 }

@@ -8,7 +8,7 @@ use futures::future::join_all;
 use proto::etcd::Member;
 
 use super::client::{Client, Connection};
-use super::{check, text};
+use super::text;
 
 #[derive(clap::Args)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -41,8 +41,6 @@ Examples:
     /// Go back to no tier, so that each adapter's --quota-backend-bytes counts again
     #[command(after_help = "Example:\n  etcd-adapter tier unset")]
     Unset(Connection),
-    /// Before go-live: test whether this machine and the journal's nodes hold a tier
-    Check(check::Args),
 }
 
 pub async fn run(Args { command, connection }: Args) -> anyhow::Result<()> {
@@ -60,7 +58,6 @@ pub async fn run(Args { command, connection }: Args) -> anyhow::Result<()> {
             let is_built_in = Table::parse(others.as_bytes())?.partitions.is_empty();
             client.write(&stored, if is_built_in { "" } else { others.as_str() }).await
         }
-        Some(Command::Check(args)) => check::run(args).await,
     }
 }
 

@@ -1,4 +1,4 @@
-//! The published tiers: each must pass `etcd-adapter tier check` while the journal's leader is killed.
+//! The published tiers: each must pass `chaos tier-check` while the journal's leader is killed.
 
 use std::process::Stdio;
 
@@ -20,13 +20,13 @@ pub fn name(tier: &Tier) -> String {
 }
 
 pub async fn measure(plan: &Plan, tier: &Tier, table: &mut Table) -> anyhow::Result<()> {
-    print_step(format!("etcd-adapter tier check {}", tier.name));
+    print_step(format!("chaos tier-check {}", tier.name));
     let memory = tempdir_in_memory().context("not enough memory for the adapter's store")?;
     let deployment = Deployment::separate(0).below(&plan.dir).start().await?;
     let cluster = deployment.cluster();
     // This also waits until the cluster can create journals.
     cluster.create_adapters_journal().await?;
-    let mut check = Command::from(deployment.tool("etcd-adapter", &["tier", "check", tier.name]))
+    let mut check = Command::from(deployment.tool("chaos", &["tier-check", tier.name]))
         .arg(format!("--duration={}s", plan.adapter_duration_s))
         .arg(format!("--data-dir={}", memory.path().display()))
         .stdout(Stdio::piped())
@@ -50,7 +50,7 @@ pub async fn measure(plan: &Plan, tier: &Tier, table: &mut Table) -> anyhow::Res
     ensure!(is_killed || !status.success(), "the check passed, but no node was killed");
     table.push(Figure {
         name: name(tier).into(),
-        what: format!("`tier check {}`, with the journal's leader killed under load: exit status", tier.name).into(),
+        what: format!("`tier-check {}`, with the journal's leader killed under load: exit status", tier.name).into(),
         unit: "",
         comparison: Comparison::AtMost,
         target: 0.0,

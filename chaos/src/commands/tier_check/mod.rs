@@ -1,29 +1,31 @@
-//! `etcd-adapter tier check`: tests whether this machine and the journal's nodes hold a tier.
+//! `chaos tier-check`: tests whether this machine and the journal's nodes hold a tier.
 //!
 //! The check runs an adapter in its own process, on a scratch journal. So the cluster's journal gets no entry and no
 //! checkpoint from it, and no process outlives it. It deletes the scratch journal and its store at the end. If it is
 //! killed, the next check deletes them.
 
+mod trial;
+
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use etcd_recovery::transfer::unless_stopped;
 use etcd_recovery::work::WorkDir;
-use etcd_replica::config::{self, Config, Journal as JournalConfig, Source};
+use etcd_replica::config::{self, Config, Journal as JournalConfig, JournalFlags, Source};
 use etcd_replica::partitions::Tier;
 use etcd_replica::partitions::needs::{self, size, tier_named};
 use etcd_replica::process::store_space;
 use etcd_server::adapter::Adapter;
 use futures::future::try_join_all;
-use journal_client::{Cluster, Error, ReadJournal, Reason, TrimPolicy};
-use journal_service::values;
+use journal_client::{Cluster, Error, ReadJournal, Reason, Settings, TcpConnector, TrimPolicy};
+use journal_service::log::Log;
+use journal_service::{stderr, values};
 use proto::JournalName;
 use tokio::time::sleep;
 
-use super::trial::Trial;
-use crate::archive::connect;
-use crate::flags::JournalFlags;
+use trial::Trial;
 
 /// The scratch journal. It is the only journal that the check writes to or deletes.
 const JOURNAL: &str = "etcd-adapter-tier-check";
@@ -31,6 +33,8 @@ const JOURNAL: &str = "etcd-adapter-tier-check";
 const WATCHED: Duration = Duration::from_secs(3);
 /// Seconds to wait for free disk space, because the nodes delete the files of an earlier check in the background.
 const FREE_WAIT_S: u32 = 5;
+/// How long a call waits for a leader of the journal, so that the check survives a failover.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(clap::Args)]
 #[command(mut_arg("journal", |arg| arg.hide(true)))]
@@ -40,8 +44,8 @@ journals. It fills a scratch journal to the tier's bytes, sends the tier's write
 and a checkpoint, and deletes the journal again. The exit status is 0 only if the tier holds.
 
 Examples:
-  etcd-adapter tier check small --data-dir /run/etcd-adapter --journal-endpoints 127.0.0.1:7400
-  etcd-adapter tier check medium --data-dir /run/etcd-adapter --duration 30m --journal-endpoints 10.0.0.1:7400 \\
+  chaos tier-check small --data-dir /run/etcd-adapter --journal-endpoints 127.0.0.1:7400
+  chaos tier-check medium --data-dir /run/etcd-adapter --duration 30m --journal-endpoints 10.0.0.1:7400 \\
     --journal-ca-file ca.crt --journal-cert-file admin.crt --journal-key-file admin.key")]
 pub struct Args {
     #[arg(value_parser = tier_named)]
@@ -59,7 +63,17 @@ pub struct Args {
     journal: JournalFlags,
 }
 
-pub async fn run(Args { tier, data_dir, duration, divide_by, journal }: Args) -> anyhow::Result<()> {
+pub fn run(args: Args) -> anyhow::Result<()> {
+    let level = std::env::var("RUST_LOG").unwrap_or_else(|_| "warn".into());
+    Log { level, json: false, outputs: Vec::new() }.begin("chaos")?;
+    let runtime = tokio::runtime::Runtime::new().context("cannot start the async runtime")?;
+    let done = runtime.block_on(check(args));
+    runtime.shutdown_background();
+    stderr::flush();
+    done
+}
+
+async fn check(Args { tier, data_dir, duration, divide_by, journal }: Args) -> anyhow::Result<()> {
     let part = if divide_by > 1 { format!("1/{divide_by} of ") } else { String::new() };
     let (title, tier) = (format!("{part}the tier {}", tier.name), divided(tier, divide_by));
     let journal = JournalConfig { name: JOURNAL.parse()?, ..journal.journal()? };
@@ -101,6 +115,12 @@ pub async fn run(Args { tier, data_dir, duration, divide_by, journal }: Args) ->
     ensure!(faults.is_empty(), "this hardware does not hold {title}:\n{}", faults.join("\n"));
     println!("This hardware holds {title}.");
     deleted.with_context(|| format!("run `journal delete {JOURNAL}`"))
+}
+
+fn connect(journal: &JournalConfig) -> anyhow::Result<Cluster> {
+    let connector = Arc::new(TcpConnector::new(journal.tls.clone(), journal.allow_plaintext)?);
+    let settings = Settings { leader_timeout: LEADER_TIMEOUT, ..Settings::default() };
+    Ok(Cluster::new(journal.endpoints.clone(), connector, settings)?)
 }
 
 /// The needs of memory stay, because an adapter has a fixed cost.
