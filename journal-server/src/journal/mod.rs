@@ -197,7 +197,10 @@ impl Group {
         shared.tasks.spawn(check_task);
         shared.tasks.spawn(follower_check_task);
         let (watched, admission) = (replica.clone(), shared.admission.clone());
-        let watch_leader = async move { watched.watch_leader(|| admission.reluctance()).await };
+        let watch_leader = async move {
+            let reluctance = || admission.reluctance();
+            tokio::join!(biased; watched.elect_first_leader(reluctance), watched.watch_leader(reluctance));
+        };
         shared.tasks.spawn(stop.clone().run_until_cancelled_owned(watch_leader));
         shared.tasks.spawn(follow_trims(replica.clone(), progress.clone(), stop.clone()));
         shared.tasks.spawn(note_members(shared.clone(), id, replica.clone(), progress.clone(), stop.clone()));

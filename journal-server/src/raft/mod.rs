@@ -22,6 +22,7 @@ mod confirm;
 #[cfg(test)]
 pub(crate) mod fake_peer;
 mod feed;
+mod first_election;
 #[cfg(feature = "testing")]
 mod flaw;
 mod follower_tail;

@@ -126,7 +126,7 @@ impl Replica {
         (is_followed && self.voters(status).contains(&self.node)).then_some((vote.term, vote.node))
     }
 
-    fn voters(&self, status: &ReplicaStatus) -> BTreeSet<u64> {
+    pub(super) fn voters(&self, status: &ReplicaStatus) -> BTreeSet<u64> {
         status.configs.iter().flatten().copied().filter(|node| !self.acknowledged.is_quarantined(*node)).collect()
     }
 
@@ -169,7 +169,7 @@ impl Replica {
         }
     }
 
-    async fn ask(&self, status: &ReplicaStatus, node: u64) -> Option<PollReply> {
+    pub(super) async fn ask(&self, status: &ReplicaStatus, node: u64) -> Option<PollReply> {
         let request = control_request::Kind::Poll(peer::PollRequest { group_id: self.group });
         let peer = self.peers.get(node, &status.nodes.get(&node)?.address);
         match peer.control(request, patience(self.peers.slowest_answer(), self.election_timeout)).await {
