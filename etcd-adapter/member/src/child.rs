@@ -44,6 +44,8 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// Size of the node's segments in bytes, a quarter of `journal-server`'s. Each new journal and checkpoint first fills a
 /// preallocated segment with zeros, which takes time in the pause of a switch, and space on a small volume.
 const SEGMENT_BYTES: u64 = 16 << 20;
+/// The variables of `journal-server` that a member's node reads, too. They say how soon a slow machine counts as failed.
+const NODE_VARIABLES: [&str; 3] = ["JOURNAL_ELECTION_MIN", "JOURNAL_ELECTION_MAX", "JOURNAL_DISK_SLOW"];
 
 #[derive(Debug)]
 struct Emptied;
@@ -177,7 +179,9 @@ fn code_of_node(error: &anyhow::Error) -> ExitCode {
 /// Translates etcd's settings into a node's. The lists are set directly, because `journal-server` refuses the even
 /// sizes that etcd allows.
 fn node_config(settings: &Settings, plan: &NodePlan) -> anyhow::Result<Config> {
-    let mut config = Config::load(["node", "--name=node", "--data-dir=."], BTreeMap::new())?;
+    let read = |name: &&str| Some(((*name).to_owned(), std::env::var(name).ok()?));
+    let variables: BTreeMap<String, String> = NODE_VARIABLES.iter().filter_map(read).collect();
+    let mut config = Config::load(["node", "--name=node", "--data-dir=."], variables)?;
     // A node is named after its address, because some tools renumber the names of members. Adapters recognize the
     // node of a member by such a name.
     config.name.clone_from(&plan.address);
