@@ -27,6 +27,8 @@ pub struct SupervisorStats {
     pub forwarded_total: u64,
     /// The supervisor is going to stop the adapter process, which still serves meanwhile.
     pub is_stopping: bool,
+    /// The supervisor accepts the clients in place of the adapter process, and forwards them to standby adapters.
+    pub is_forwarding: bool,
 }
 
 /// The statistics that the supervisor sent last, and when they arrived.

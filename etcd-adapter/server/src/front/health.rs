@@ -175,6 +175,9 @@ impl HealthSource for Health {
                 }
                 let began = Instant::now();
                 let (trouble, why) = match timeout(Duration::from_secs(2), shared.replica.reads.confirm()).await {
+                    Ok(Ok(())) if supervisor_stats::stats().is_some_and(|stats| stats.is_forwarding) => {
+                        (Trouble::STARTING, "this adapter does not accept its clients yet")
+                    }
                     Ok(Ok(())) => return Ok(()),
                     Ok(Err(Unconfirmed::FailedOver)) => (Trouble::FAILED_OVER, "another adapter serves the clients"),
                     Ok(Err(Unconfirmed::Stopped)) => (Trouble::STOPPING, "this adapter is stopping"),

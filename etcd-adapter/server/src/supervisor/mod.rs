@@ -298,7 +298,7 @@ impl Supervisor {
                 report = child.link.receive() => match report {
                     Ok(report) => {
                         if report.accepts {
-                            self.accepted();
+                            self.accepted(child, policy);
                         } else if report.lacks_space && self.member.is_some() {
                             // Its clients may stay at a standby adapter for as long as the disk is full.
                             self.started();
@@ -471,13 +471,18 @@ impl Supervisor {
             forwarded,
             forwarded_total,
             is_stopping: policy.is_renewing() || self.member.as_ref().is_some_and(|it| it.stopping.is_cancelled()),
+            is_forwarding: self.forwarding.is_some(),
         }
     }
 
     /// Called when the adapter process accepts clients. Stops forwarding, and recalls the forwarded clients from the
     /// standby adapters.
-    fn accepted(&mut self) {
-        (self.forwarding, self.is_forked) = (None, false);
+    fn accepted(&mut self, child: &mut AdapterProcess, policy: &SupervisionPolicy) {
+        self.is_forked = false;
+        if self.forwarding.take().is_some() {
+            // `/readyz` passes only after this message, so it is sent before the service manager is notified.
+            child.send(Order::Stats(self.stats(policy)));
+        }
         self.started();
     }
 
