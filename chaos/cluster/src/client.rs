@@ -1,16 +1,14 @@
 //! The cluster as its clients see it: connections, leaders, and the status of nodes.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::Context;
 use journal_client::tls::Identity;
 use journal_client::{Error, NodeStatus, Reason, RemoteJournal, Settings, TcpConnector, Tls, TrimPolicy};
 use proto::{JournalId, JournalName};
-use tokio::time::{Instant, sleep};
 
 use super::tls::{self, CertificateFiles, Renewal};
-use super::{Cluster, Node};
+use super::{Cluster, Node, eventually};
 
 fn connector(files: Option<CertificateFiles>) -> anyhow::Result<TcpConnector> {
     let tls = files.map(|files| Tls {
@@ -24,7 +22,7 @@ fn connector(files: Option<CertificateFiles>) -> anyhow::Result<TcpConnector> {
 impl Cluster {
     /// A client with its own connections.
     pub fn client(&self) -> anyhow::Result<journal_client::Cluster> {
-        self.client_with(Settings::default())
+        self.client_with(self.timers.client_settings())
     }
 
     pub fn client_with(&self, settings: Settings) -> anyhow::Result<journal_client::Cluster> {
@@ -49,30 +47,23 @@ impl Cluster {
     pub async fn journal(&self, name: &str) -> anyhow::Result<RemoteJournal> {
         let name: JournalName = name.parse()?;
         let client = self.client()?;
-        let deadline = Instant::now() + self.ready_timeout;
-        loop {
-            match client.journal_or_create(&name, TrimPolicy::Free, 0).await {
-                // Retry after a temporary refusal, for example because the catalogue does not know all members yet.
-                Err(Error::Refused(refusal)) if refusal.reason.is_transient() && Instant::now() < deadline => {
-                    sleep(Duration::from_millis(50)).await;
-                }
-                journal => return journal.with_context(|| format!("cannot open the journal {name}")),
-            }
-        }
+        let open = async || match client.journal_or_create(&name, TrimPolicy::Free, 0).await {
+            // Retry after a temporary refusal, for example because the catalogue does not know all members yet.
+            Err(Error::Refused(refusal)) if refusal.reason.is_transient() => Err(refusal),
+            opened => Ok(opened),
+        };
+        let opened = eventually("the journal can be opened", open).await?;
+        opened.with_context(|| format!("cannot open the journal {name}"))
     }
 
     /// Creates the journal that adapters use by default, unless it exists. Adapters never create their journal.
     pub async fn create_adapters_journal(&self) -> anyhow::Result<()> {
         let (name, admin) = ("kubernetes".parse()?, self.client()?.admin());
-        let deadline = Instant::now() + self.ready_timeout;
-        loop {
-            match admin.create(&name, TrimPolicy::Checkpointed, 0).await {
-                Ok(_) => return Ok(()),
-                Err(Error::Refused(refusal)) if refusal.reason == Reason::Exists => return Ok(()),
-                Err(error) if Instant::now() > deadline => bail!("cannot create the journal {name}: {error}"),
-                Err(_) => sleep(Duration::from_millis(50)).await,
-            }
-        }
+        let create = async || match admin.create(&name, TrimPolicy::Checkpointed, 0).await {
+            Err(Error::Refused(refusal)) if refusal.reason == Reason::Exists => Ok(()),
+            created => created.map(drop),
+        };
+        eventually("the adapters' journal exists", create).await
     }
 
     /// The status that a node reports.
@@ -82,11 +73,10 @@ impl Cluster {
     }
 
     /// The number of the node that leads a journal. If several nodes report that they lead, returns the node with the
-    /// highest term. Waits up to `ready_timeout` for a leader.
+    /// highest term. Waits for a leader.
     pub async fn leader_of(&self, journal: JournalId) -> anyhow::Result<usize> {
         let admin = self.client()?.admin();
-        let deadline = Instant::now() + self.ready_timeout;
-        loop {
+        let find = async || {
             let mut best = None;
             for (number, node) in self.nodes().iter().enumerate().filter(|(_, node)| node.runs()) {
                 let Ok(status) = admin.status(&node.endpoint().to_string()).await else { continue };
@@ -94,12 +84,9 @@ impl Cluster {
                     best = best.max(Some((group.term, number)));
                 }
             }
-            match best {
-                Some((_, number)) => return Ok(number),
-                None if Instant::now() > deadline => bail!("journal {journal} has no leader"),
-                None => sleep(Duration::from_millis(20)).await,
-            }
-        }
+            best.map(|(_, number)| number)
+        };
+        eventually(&format!("journal {journal} has a leader"), find).await
     }
 
     /// The certificate files of the node or client `name`, if the cluster uses TLS.

@@ -7,11 +7,14 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use tokio::time::{Instant, sleep};
 
+use crate::deployment::tempdir;
+use crate::eventually::PATIENCE;
 use crate::layout::{self, ClusterLayout};
 use crate::node::Node;
 use crate::ports::{self, Ports, is_free};
 use crate::process::sibling_program;
 use crate::proxy::Proxy;
+use crate::timers::Timers;
 use crate::tls;
 use crate::zones::Border;
 
@@ -23,7 +26,8 @@ pub struct Options {
     /// Number of additional nodes that can be added later. They get their names and ports at once, but do not run until
     /// they are started.
     pub extra_nodes: usize,
-    /// The cluster's directory. The default is a temporary directory, which is removed when the cluster is dropped.
+    /// The cluster's directory. The default is a temporary one, in memory if possible, which is removed when the
+    /// cluster is dropped.
     pub dir: Option<PathBuf>,
     /// The first port. The default is the port recorded in `dir`, or a free port for a new cluster.
     pub base_port: Option<u16>,
@@ -41,6 +45,7 @@ pub struct Options {
     /// Additional flags for every node, which follow the flags that the cluster sets.
     pub flags: Vec<String>,
     pub environment: BTreeMap<String, String>,
+    pub timers: Timers,
     /// How long to wait for the cluster to become ready.
     pub ready_timeout: Duration,
 }
@@ -59,7 +64,8 @@ impl Default for Options {
             extra_clients: Vec::new(),
             flags: Vec::new(),
             environment: BTreeMap::new(),
-            ready_timeout: Duration::from_secs(60),
+            timers: Timers::default(),
+            ready_timeout: PATIENCE,
         }
     }
 }
@@ -73,7 +79,8 @@ pub struct Cluster {
     borders: Vec<Border>,
     dir: PathBuf,
     tls: bool,
-    pub(crate) ready_timeout: Duration,
+    pub(crate) timers: Timers,
+    ready_timeout: Duration,
     _ports: Ports,
     _lock: layout::Lock,
     /// The last field, so that the directory is removed after everything else is dropped.
@@ -85,10 +92,6 @@ const REMOVED: &str = "was removed from the cluster";
 
 /// The certificates' directory, within the cluster's directory.
 const TLS: &str = "tls";
-
-/// How long a node may take to stop before it is killed. This is a little more than the default `drain-timeout`, the
-/// time that a stopping node gives its clients to finish.
-const GRACE: Duration = Duration::from_secs(15);
 
 impl Cluster {
     /// Starts the initial members and waits until all of them are ready.
@@ -113,7 +116,7 @@ impl Cluster {
         let (dir, temporary) = match &options.dir {
             Some(dir) => (dir.clone(), None),
             None => {
-                let temporary = tempfile::Builder::new().prefix("journal-cluster-").tempdir()?;
+                let temporary = tempdir("journal-cluster-")?;
                 (temporary.path().to_owned(), Some(temporary))
             }
         };
@@ -155,7 +158,14 @@ impl Cluster {
             }
             flags.extend(options.flags.iter().cloned());
             let home = dir.join(&node.name);
-            nodes.push(Node::new(node.clone(), home, server.clone(), flags, options.environment.clone())?);
+            nodes.push(Node::new(
+                node.clone(),
+                home,
+                server.clone(),
+                flags,
+                options.timers,
+                options.environment.clone(),
+            )?);
         }
         Ok(Cluster {
             nodes,
@@ -163,6 +173,7 @@ impl Cluster {
             borders,
             dir,
             tls: options.tls,
+            timers: options.timers,
             ready_timeout: options.ready_timeout,
             _ports: ports,
             _lock: lock,
@@ -221,7 +232,7 @@ impl Cluster {
 
     /// Asks every node to stop, and kills those that do not stop in time. Returns the names of the killed nodes.
     pub async fn stop(&self) -> Vec<String> {
-        self.stop_within(GRACE).await
+        self.stop_within(PATIENCE).await
     }
 
     /// Like `stop`, with `grace` as the time limit.
@@ -233,7 +244,7 @@ impl Cluster {
         let mut killed = Vec::new();
         let deadline = Instant::now() + grace;
         for node in &self.nodes {
-            if node.wait_end(deadline.saturating_duration_since(Instant::now())).await.is_none() && node.runs() {
+            if node.wait_end_within(deadline.saturating_duration_since(Instant::now())).await.is_none() && node.runs() {
                 killed.push(node.name().to_owned());
                 node.kill9();
             }

@@ -25,6 +25,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use rustix::fs::{StatVfsMountFlags, statvfs};
 use tempfile::TempDir;
 
 use crate::cluster::{Cluster, Options};
@@ -34,12 +35,12 @@ use crate::process::{remove_variables, sibling_program};
 use crate::procfs;
 use crate::recorder::{Recorder, Workload};
 use crate::server::{Client, Server};
+use crate::timers::Timers;
 use crate::tls::{CLIENT, CertificateFiles, certificate_files, issue};
 use crate::tool::Running;
 use crate::zones::Border;
 
-/// A directory in memory (tmpfs) for adapters' stores. Memory is enough, because a store is never synced and need not
-/// survive a restart of the machine.
+/// A directory in memory (tmpfs), for data that need not survive a restart of the machine.
 const MEMORY_DIR: &str = "/dev/shm";
 /// `MEMORY_DIR` is used only if it has at least this many free bytes. A container's /dev/shm often has only 64 MiB,
 /// which is too small for a store.
@@ -52,6 +53,19 @@ pub fn tempdir_in_memory() -> Option<TempDir> {
         return None;
     }
     tempfile::Builder::new().prefix("etcd-adapter-").tempdir_in(MEMORY_DIR).ok()
+}
+
+/// Creates the directory of a test's cluster or deployment. It is in memory if possible, because the syncs of other
+/// tests make a shared disk slow.
+pub(crate) fn tempdir(prefix: &str) -> std::io::Result<TempDir> {
+    // Three nodes preallocate about a gigabyte, and several tests start at the same time.
+    let has_room = |bytes: Option<u64>| bytes.is_some_and(|bytes| bytes >= 6 * MEMORY_MIN);
+    // Tests put scripts and libraries into the directory.
+    let runs_programs = statvfs(MEMORY_DIR).is_ok_and(|it| !it.f_flag.contains(StatVfsMountFlags::NOEXEC));
+    let free = procfs::free_bytes(Path::new(MEMORY_DIR)).ok();
+    let is_usable = runs_programs && has_room(free) && has_room(procfs::available_bytes());
+    let parent = if is_usable { PathBuf::from(MEMORY_DIR) } else { std::env::temp_dir() };
+    tempfile::Builder::new().prefix(prefix).tempdir_in(parent)
 }
 
 /// Describes a deployment. It begins with [`Deployment::separate`], [`Deployment::ephemeral`] or
@@ -70,12 +84,19 @@ pub struct Setup {
     stock: Option<Stock>,
     parent: Option<PathBuf>,
     stores_in_memory: bool,
+    timers: Timers,
 }
 
 impl Setup {
-    /// Configures the journal nodes of the separate shape.
+    /// Configures the journal nodes of the separate shape. Timers other than the default replace the deployment's.
     pub fn nodes(self, options: Options) -> Setup {
-        Setup { nodes: Some(options), ..self }
+        let timers = if options.timers == Timers::default() { self.timers } else { options.timers };
+        Setup { nodes: Some(options), timers, ..self }
+    }
+
+    /// Chooses the timers of the nodes, in either shape.
+    pub fn timers(self, timers: Timers) -> Setup {
+        Setup { timers, ..self }
     }
 
     /// Adds flags for every server, each as `--name=value`. They replace the default flags of the same name.
@@ -105,7 +126,7 @@ impl Setup {
         Setup { stock: Some(stock), ..self }
     }
 
-    /// Where the deployment's directory is created. The default is the system's temporary directory.
+    /// Where the deployment's directory is created. The default is in memory, if that has room.
     pub fn below(self, parent: &Path) -> Setup {
         Setup { parent: Some(parent.to_owned()), ..self }
     }
@@ -132,14 +153,19 @@ impl Setup {
 
     /// Creates directories, ports and certificates. Starts nothing, so that the caller can configure single servers.
     pub async fn prepare(self) -> anyhow::Result<Deployment> {
-        let parent = self.parent.clone().unwrap_or_else(std::env::temp_dir);
-        std::fs::create_dir_all(&parent).with_context(|| format!("cannot create {}", parent.display()))?;
-        let dir = tempfile::Builder::new().prefix("deployment-").tempdir_in(parent)?;
+        let dir = match &self.parent {
+            Some(parent) => {
+                std::fs::create_dir_all(parent).with_context(|| format!("cannot create {}", parent.display()))?;
+                tempfile::Builder::new().prefix("deployment-").tempdir_in(parent)?
+            }
+            None => tempdir("deployment-")?,
+        };
         let memory = self.stores_in_memory.then(|| tempdir_in_memory().context("not enough memory for the stores"));
         let names: Vec<_> = (0..NODES_MAX.into()).filter(|_| self.tls).map(|number| self.name(number)).collect();
         let (cluster, tls) = if let Some(mut options) = self.nodes.clone() {
             options.dir.get_or_insert_with(|| dir.path().to_owned());
             options.zones = self.zones;
+            options.timers = self.timers;
             options.tls |= self.tls;
             options.extra_clients.extend(names);
             let cluster = Cluster::prepare(options).await?;
@@ -263,6 +289,7 @@ impl Deployment {
             let files = cluster.certificate_files(if setup.tls { &name } else { CLIENT });
             server.set_flags(files.iter().flat_map(CertificateFiles::journal_flags));
         }
+        server.settings().timers = Some(setup.timers);
         server.set_flags(&setup.flags);
         setup.variables.iter().for_each(|(name, value)| server.set_variable(name, value));
         Ok(server)

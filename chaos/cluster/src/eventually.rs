@@ -65,3 +65,9 @@ pub async fn eventually<A: Attempt>(what: &str, mut attempt: impl AsyncFnMut() -
     }
     bail!("waited {PATIENCE:?} in vain for: {what}; the last attempt: {failure}")
 }
+
+/// Lets time pass, where time itself is the input: the length of a fault, the pace of a load, or a time in which
+/// something must not happen. The reason is for the reader. A test that waits for a condition uses [`eventually`].
+pub async fn let_pass(duration: Duration, _reason: &str) {
+    sleep(duration).await;
+}

@@ -7,6 +7,8 @@
 //! A deployment or cluster owns the directories, ports, logs and processes of its parts, and kills the processes when
 //! it is dropped. Any number of them can run on one machine at the same time, also in different processes.
 //!
+//! The servers are calm by default ([`Timers`]), and a test waits for a condition with [`eventually()`].
+//!
 //! [`proxy`] injects network faults, and [`SlowDiskLibrary`] disk faults. [`kubernetes`] starts a control plane beside
 //! a deployment, and [`procfs`] measures processes. [`installed`] has machines, on which a test installs the product
 //! from the package's files, with the commands of the documentation.
@@ -20,6 +22,7 @@ mod client;
 mod cluster;
 mod deployment;
 mod eventually;
+mod freezer;
 mod http;
 pub mod installed;
 pub mod kubernetes;
@@ -35,13 +38,14 @@ mod recorder;
 mod server;
 mod skipped;
 mod slow_disk;
+mod timers;
 mod tls;
 mod tool;
 mod zones;
 
 pub use cluster::{Cluster, Options};
 pub use deployment::{Deployment, Setup, tempdir_in_memory};
-pub use eventually::{Attempt, PATIENCE, eventually};
+pub use eventually::{Attempt, PATIENCE, eventually, let_pass};
 pub use http::{Page, get};
 pub use journal_client::transport::Channel;
 pub use node::Node;
@@ -49,8 +53,9 @@ pub use peers::{build_peer, peer, repository};
 pub use ports::{Ports, is_free};
 pub use process::{Process, Signal, sibling_program};
 pub use recorder::{Recorder, Workload, Written};
-pub use server::{Adapter, Client, Server, TIMEOUT};
+pub use server::{Adapter, Client, Server};
 pub use skipped::skipped;
 pub use slow_disk::SlowDiskLibrary;
+pub use timers::Timers;
 pub use tls::{CertificateFiles, Renewal, certificate_files, issue};
 pub use tool::{Running, run};

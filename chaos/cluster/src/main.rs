@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use clap::Parser;
-use local_cluster::{Adapter, Cluster, Options, Server, is_free, sibling_program, tempdir_in_memory};
+use local_cluster::{Adapter, Cluster, Options, Server, Timers, is_free, sibling_program, tempdir_in_memory};
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// How long an adapter may take to stop before it is killed.
+/// How long a process may take to stop before it is killed. This is a little more than a node's `drain-timeout`.
 const GRACE: Duration = Duration::from_secs(15);
 /// The default port of `journal-server`.
 const DEFAULT_PORT: u16 = 7400;
@@ -87,6 +87,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
         base_port,
         server: args.server,
         flags: args.flags,
+        timers: Timers::Production,
         ready_timeout: Duration::from_secs(args.timeout),
         ..Options::default()
     };
@@ -148,7 +149,7 @@ async fn run(args: Args) -> anyhow::Result<()> {
                 killed.push(adapter.name().to_owned());
             }
         }
-        killed.extend(cluster.stop().await);
+        killed.extend(cluster.stop_within(GRACE).await);
         killed
     };
     let killed = tokio::select! {

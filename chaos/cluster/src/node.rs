@@ -13,6 +13,7 @@ use super::http::{self, Page};
 use super::layout::NodeLayout;
 use super::ports::local;
 use super::process::{ProcessSlot, Signal, log_end, remove_variables};
+use super::timers::Timers;
 
 /// A node of a [`Cluster`](super::Cluster). Any task may start, stop, pause or kill it at any time.
 #[derive(Debug)]
@@ -22,6 +23,7 @@ pub struct Node {
     home: PathBuf,
     server: PathBuf,
     flags: Vec<String>,
+    timers: Timers,
     overrides: Mutex<Overrides>,
     process: ProcessSlot,
 }
@@ -34,7 +36,7 @@ struct Overrides {
 }
 
 /// Timeout for fetching a health page.
-const TIMEOUT: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(10);
 /// The most characters of the `/readyz` page that `Node::ready` returns. The limit leaves room for a page that lists
 /// several reasons why the node is not ready.
 const PAGE_CHARS: usize = 2000;
@@ -45,11 +47,12 @@ impl Node {
         home: PathBuf,
         server: PathBuf,
         flags: Vec<String>,
+        timers: Timers,
         environment: BTreeMap<String, String>,
     ) -> anyhow::Result<Node> {
         std::fs::create_dir_all(&home).with_context(|| format!("cannot create {}", home.display()))?;
         let overrides = Mutex::new(Overrides { flags: Vec::new(), environment });
-        Ok(Node { node, home, server, flags, overrides, process: ProcessSlot::default() })
+        Ok(Node { node, home, server, flags, timers, overrides, process: ProcessSlot::default() })
     }
 
     pub fn name(&self) -> &str {
@@ -105,9 +108,13 @@ impl Node {
         command.arg(format!("--data-dir={}", self.dir().display())).args(self.flags.iter().filter(is_kept));
         // Environment variables of the user's shell must not configure the nodes.
         remove_variables(&mut command, "JOURNAL_");
-        command.env("JOURNAL_LOG_FORMAT", "console");
+        command.env("JOURNAL_LOG_FORMAT", "console").envs(self.timers.variables());
         command.args(&overrides.flags).envs(&overrides.environment);
-        self.process.start(self.name(), command, &self.log())
+        self.process.start(self.name(), command, &self.log())?;
+        if self.timers.tolerate_freezes() {
+            self.process.allow_freezes();
+        }
+        Ok(())
     }
 
     /// Whether the process is alive. A paused process counts as alive.
@@ -120,8 +127,12 @@ impl Node {
         self.process.end()
     }
 
-    /// Waits up to `max_wait` for the process to exit.
-    pub async fn wait_end(&self, max_wait: Duration) -> Option<ExitStatus> {
+    /// Waits until the process exits. Returns `None` if it does not.
+    pub async fn wait_end(&self) -> Option<ExitStatus> {
+        self.wait_end_within(crate::PATIENCE).await
+    }
+
+    pub(super) async fn wait_end_within(&self, max_wait: Duration) -> Option<ExitStatus> {
         self.process.wait_end(max_wait).await
     }
 

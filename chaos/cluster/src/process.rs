@@ -16,6 +16,8 @@ use anyhow::{Context, ensure};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
+use crate::freezer;
+
 /// The signals that tests send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Signal {
@@ -24,6 +26,14 @@ pub enum Signal {
     Kill,
     Stop,
     Continue,
+}
+
+impl Signal {
+    /// Sends this signal to one process, such as a supervisor without its children. The process may have ended.
+    pub fn send_to(self, pid: u32) {
+        freezer::announce(pid, self);
+        sys::signal_one(pid, self);
+    }
 }
 
 /// A running child process, which is killed on drop.
@@ -44,13 +54,20 @@ impl Process {
         self.child.id()
     }
 
+    /// `Terminate` and `HangUp` reach only this process. The other signals reach its whole group.
     pub fn signal(&self, signal: Signal) {
-        sys::signal(self.pid(), signal);
+        match signal {
+            Signal::Terminate | Signal::HangUp => sys::signal_one(self.pid(), signal),
+            Signal::Kill | Signal::Stop | Signal::Continue => {
+                freezer::announce_to_family(self.pid(), signal);
+                sys::signal_group(self.pid(), signal);
+            }
+        }
     }
 
     /// The exit status, if the process has ended.
     pub fn ended(&mut self) -> Option<ExitStatus> {
-        self.child.try_wait().ok().flatten()
+        self.child.try_wait().ok().flatten().inspect(|_| freezer::forget(self.pid()))
     }
 }
 
@@ -59,6 +76,7 @@ impl Drop for Process {
         if self.ended().is_none() {
             // SIGKILL works on a stopped process too.
             self.signal(Signal::Kill);
+            freezer::forget(self.pid());
             let _ = self.child.wait();
         }
     }
@@ -80,6 +98,15 @@ impl ProcessSlot {
         let started = Process::spawn(command, log);
         *process = Some(started.with_context(|| format!("cannot start {}", program.display()))?);
         Ok(())
+    }
+
+    /// Lets `FREEZE_SERVERS` freeze the current process.
+    pub fn allow_freezes(&self) {
+        if let Some(process) = self.0.lock().as_mut()
+            && process.ended().is_none()
+        {
+            freezer::admit(process.pid());
+        }
     }
 
     pub fn pid(&self) -> Option<u32> {
@@ -197,7 +224,7 @@ mod spawner {
 
 /// System calls that the standard library does not offer.
 #[allow(unsafe_code)]
-mod sys {
+pub(crate) mod sys {
     use super::*;
     use std::os::unix::process::CommandExt;
 
@@ -224,18 +251,24 @@ mod sys {
         command.spawn()
     }
 
-    pub fn signal(pid: u32, signal: Signal) {
-        let (number, whole_group) = match signal {
-            Signal::Terminate => (libc::SIGTERM, false),
-            Signal::HangUp => (libc::SIGHUP, false),
-            Signal::Kill => (libc::SIGKILL, true),
-            Signal::Stop => (libc::SIGSTOP, true),
-            Signal::Continue => (libc::SIGCONT, true),
+    pub fn signal_one(pid: u32, signal: Signal) {
+        kill(pid as libc::pid_t, signal);
+    }
+
+    pub fn signal_group(leader: u32, signal: Signal) {
+        kill(-(leader as libc::pid_t), signal);
+    }
+
+    fn kill(target: libc::pid_t, signal: Signal) {
+        let number = match signal {
+            Signal::Terminate => libc::SIGTERM,
+            Signal::HangUp => libc::SIGHUP,
+            Signal::Kill => libc::SIGKILL,
+            Signal::Stop => libc::SIGSTOP,
+            Signal::Continue => libc::SIGCONT,
         };
-        let pid = pid as libc::pid_t;
-        // SAFETY: kill does not access memory. The pid names a child or the child's group. The child has not been
-        // reaped yet, so the kernel cannot have reused the pid.
-        unsafe { libc::kill(if whole_group { -pid } else { pid }, number) };
+        // SAFETY: kill does not access memory.
+        unsafe { libc::kill(target, number) };
     }
 }
 
@@ -249,17 +282,14 @@ mod tests {
         Process::spawn(command, &dir.path().join("log")).unwrap()
     }
 
-    #[test]
-    fn a_killed_process_has_ended() {
+    #[tokio::test]
+    async fn a_killed_process_has_ended() {
         let dir = tempfile::tempdir().unwrap();
         let mut process = sleeper(&dir);
         assert!(process.ended().is_none());
         process.signal(Signal::Kill);
-        let status = (0..1000).find_map(|_| {
-            std::thread::sleep(std::time::Duration::from_millis(5));
-            process.ended()
-        });
-        assert!(!status.unwrap().success());
+        let status = crate::eventually("the process has ended", async || process.ended()).await.unwrap();
+        assert!(!status.success());
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::process::{Command, ExitStatus};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow, ensure};
 use bytes::Bytes;
 use journal_client::tls::{Identity, Role};
 use journal_client::transport::{Channel, ChannelOptions, channel};
@@ -18,14 +18,14 @@ use proto::etcd::{PutRequest, RangeRequest};
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
+use crate::eventually::{Attempt, PATIENCE, eventually};
 use crate::http::{Page, get};
 use crate::ports::local;
 use crate::process::{ProcessSlot, Signal, remove_variables, sibling_program};
 use crate::procfs;
+use crate::timers::Timers;
 use crate::tls::{CLIENT, CertificateFiles, certificate_files};
 
-/// How long a test waits for a server. It is long because only a failing test waits for all of it.
-pub const TIMEOUT: Duration = Duration::from_secs(90);
 /// How many lines of a log are shown when a test fails.
 const LOG_LINES: usize = 40;
 /// How many characters of each of those lines are shown. etcd logs its whole configuration in one line.
@@ -55,6 +55,8 @@ pub(crate) struct Settings {
     pub program: PathBuf,
     /// The stock etcd that a member can run instead of our program.
     pub stock: Option<PathBuf>,
+    /// The timers of the server's deployment, if it belongs to one.
+    pub timers: Option<Timers>,
     /// A client's certificate, if the server uses TLS.
     tls: Option<CertificateFiles>,
     flags: BTreeMap<String, String>,
@@ -176,7 +178,7 @@ impl Server {
         // etcd closes a connection that sends pings often, and a switch lets new connections wait.
         let options = ChannelOptions {
             keep_alive_interval: Duration::from_secs(3600),
-            connect_timeout: TIMEOUT,
+            connect_timeout: PATIENCE,
             ..ChannelOptions::default()
         };
         let connector =
@@ -225,8 +227,13 @@ impl Server {
         remove_variables(&mut command, "ETCD_");
         remove_variables(&mut command, "JOURNAL_");
         command.args(settings.flags.iter().map(|(name, value)| format!("--{name}={value}")));
+        command.envs(settings.timers.into_iter().flat_map(Timers::variables));
         command.envs(&settings.variables).current_dir(self.home());
-        self.0.process.start(self.name(), command, &self.log())
+        self.0.process.start(self.name(), command, &self.log())?;
+        if settings.timers.is_some_and(Timers::tolerate_freezes) {
+            self.0.process.allow_freezes();
+        }
+        Ok(())
     }
 
     /// Stops the server if it runs, starts it, and waits until it is ready.
@@ -239,7 +246,7 @@ impl Server {
     /// Sends SIGTERM, and waits until the process has ended. Returns its status, or `None` if none was started. Fails
     /// if the process has to be killed.
     pub async fn stop(&self) -> anyhow::Result<Option<ExitStatus>> {
-        self.stop_within(TIMEOUT).await
+        self.stop_within(PATIENCE).await
     }
 
     /// Like `stop`, with `grace` as the time limit.
@@ -257,16 +264,16 @@ impl Server {
     pub fn kill9(&self) {
         self.send(Signal::Stop);
         let children = self.children();
-        children.iter().for_each(|child| signal(*child, rustix::process::Signal::STOP));
+        children.iter().for_each(|child| Signal::Stop.send_to(*child));
         self.0.process.kill9();
-        children.iter().for_each(|child| signal(*child, rustix::process::Signal::KILL));
+        children.iter().for_each(|child| Signal::Kill.send_to(*child));
         wait_gone(&children);
     }
 
     /// Kills only the process that `start` spawned. Returns whether its children then ended by themselves.
     pub fn kill_supervisor(&self) -> bool {
         let children = self.children();
-        self.pid().into_iter().for_each(|pid| signal(pid, rustix::process::Signal::KILL));
+        self.pid().into_iter().for_each(|pid| Signal::Kill.send_to(pid));
         let are_gone = wait_gone(&children);
         self.0.process.kill9();
         are_gone
@@ -275,7 +282,7 @@ impl Server {
     /// Kills the child that [`Server::child`] finds, and waits until it is gone.
     pub fn kill_child(&self, word: &str) -> anyhow::Result<()> {
         let child = self.child(word).with_context(|| format!("{} has no child `{word}`", self.name()))?;
-        signal(child, rustix::process::Signal::KILL);
+        Signal::Kill.send_to(child);
         wait_gone(&[child]);
         Ok(())
     }
@@ -324,14 +331,14 @@ impl Server {
     /// Waits until the process exits by itself.
     pub async fn wait_end(&self) -> anyhow::Result<ExitStatus> {
         let status =
-            self.0.process.wait_end(TIMEOUT).await.with_context(|| format!("{} does not exit", self.name()))?;
+            self.0.process.wait_end(PATIENCE).await.with_context(|| format!("{} does not exit", self.name()))?;
         self.0.process.kill9();
         Ok(status)
     }
 
     /// A page of the metrics port.
     pub async fn page(&self, path: &str) -> std::io::Result<Page> {
-        get(self.metrics_endpoint(), path, Duration::from_secs(5)).await
+        get(self.metrics_endpoint(), path, Duration::from_secs(10)).await
     }
 
     pub async fn is_ready(&self) -> bool {
@@ -339,11 +346,18 @@ impl Server {
     }
 
     pub async fn wait_ready(&self) -> anyhow::Result<()> {
-        self.wait_ready_within(TIMEOUT).await
+        self.wait_until("ready", async || self.is_ready().await).await
     }
 
+    /// Like `wait_ready` with a limit of the caller, for a start that loads much data.
     pub async fn wait_ready_within(&self, max_wait: Duration) -> anyhow::Result<()> {
-        self.wait_within(max_wait, "ready", async || self.is_ready().await).await
+        let deadline = Instant::now() + max_wait;
+        while !self.is_ready().await {
+            let is_coming = self.0.process.end().is_none() && Instant::now() < deadline;
+            ensure!(is_coming, "{} does not become ready; {}", self.name(), self.state().await);
+            sleep(Duration::from_millis(20)).await;
+        }
+        Ok(())
     }
 
     /// Waits until the log contains `text`. The log also holds what earlier processes of this server wrote.
@@ -351,32 +365,30 @@ impl Server {
         self.wait_until(&format!("logging `{text}`"), async || self.log_text().contains(text)).await
     }
 
-    /// Waits until the condition holds. Fails at once if the process has ended and the condition does not hold.
-    pub async fn wait_until(&self, what: &str, condition: impl AsyncFnMut() -> bool) -> anyhow::Result<()> {
-        self.wait_within(TIMEOUT, what, condition).await
+    /// [`eventually`], for something that this server must do. Fails at once if an attempt fails after the process has
+    /// ended. The error includes the end of the log.
+    pub async fn wait_until<A: Attempt>(
+        &self,
+        what: &str,
+        mut attempt: impl AsyncFnMut() -> A,
+    ) -> anyhow::Result<A::Found> {
+        let found_or_ended = async || {
+            let end = self.0.process.end();
+            match (attempt().await.found(), end) {
+                (Ok(found), _) => Ok(Ok(found)),
+                (Err(_), Some(status)) => Ok(Err(anyhow!("{} ended ({status}) instead of being {what}", self.name()))),
+                (Err(why), None) => Err(why),
+            }
+        };
+        match eventually(&format!("{} is {what}", self.name()), found_or_ended).await {
+            Ok(Ok(found)) => Ok(found),
+            Ok(Err(error)) | Err(error) => Err(anyhow!("{error}; {}", self.state().await)),
+        }
     }
 
-    async fn wait_within(
-        &self,
-        max_wait: Duration,
-        what: &str,
-        mut condition: impl AsyncFnMut() -> bool,
-    ) -> anyhow::Result<()> {
-        let deadline = Instant::now() + max_wait;
-        loop {
-            let end = self.0.process.end();
-            if condition().await {
-                return Ok(());
-            }
-            if let Some(status) = end {
-                bail!("{} ended ({status}) instead of being {what}; {}", self.name(), self.log_end());
-            }
-            if Instant::now() > deadline {
-                let page = self.page("/readyz?verbose").await;
-                bail!("{} is not {what} after {max_wait:?}; its /readyz: {page:?}; {}", self.name(), self.log_end());
-            }
-            sleep(Duration::from_millis(20)).await;
-        }
+    /// Describes the server, for an error message.
+    async fn state(&self) -> String {
+        format!("its /readyz: {:?}; {}", self.page("/readyz?verbose").await, self.log_end())
     }
 
     pub fn log(&self) -> PathBuf {
@@ -421,21 +433,14 @@ impl Client {
     }
 }
 
-fn signal(pid: u32, signal: rustix::process::Signal) {
-    if let Some(pid) = rustix::process::Pid::from_raw(pid as i32) {
-        // The process may have ended since it was listed.
-        let _ = rustix::process::kill_process(pid, signal);
-    }
-}
-
-/// Waits until these processes have closed their files and ports. Returns `false` if one still runs after `TIMEOUT`.
+/// Waits until these processes have closed their files and ports. Returns `false` if one still runs after `PATIENCE`.
 pub(crate) fn wait_gone(pids: &[u32]) -> bool {
     // The first thread of a process becomes a zombie before the others have ended.
     let runs = |pid: &u32| {
         let status = std::fs::read_to_string(format!("/proc/{pid}/status"));
         status.is_ok_and(|status| !(status.contains("State:\tZ") && status.contains("Threads:\t1\n")))
     };
-    let deadline = std::time::Instant::now() + TIMEOUT;
+    let deadline = std::time::Instant::now() + PATIENCE;
     while pids.iter().any(runs) {
         if std::time::Instant::now() > deadline {
             return false;

@@ -91,6 +91,7 @@ async fn mt_11_a_snapshot_and_an_archived_moment_become_journals() {
     ctl.stdout(&["del", "", "--prefix"]);
     let deleted = UNIX_EPOCH.elapsed().unwrap().as_secs();
     wait_archiver_metric(&deployment, "archive_last_entry_timestamp_seconds", |time| time > deleted).await;
+    #[expect(clippy::disallowed_methods, reason = "the time is an argument of the commands")]
     let moment = || format!("--at={}ms ago", since.elapsed().as_millis());
     let restore = ["restore", "--from", &archive, &moment()];
     let restored = run(&restore, &journal_flags(cluster, "operator", "moment")).unwrap();

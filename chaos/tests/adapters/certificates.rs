@@ -1,10 +1,6 @@
 //! Adapters of a journal that requires client certificates.
 
-use std::time::Duration;
-
-use local_cluster::{Deployment, Options};
-
-use crate::support::wait_until;
+use local_cluster::{Deployment, Options, eventually};
 
 async fn start() -> Deployment {
     Deployment::separate(1).nodes(Options { tls: true, ..Options::default() }).start().await.unwrap()
@@ -44,13 +40,14 @@ async fn an_adapter_without_a_certificate_reports_the_reason() {
         missing.iter().for_each(|what| refused.remove_flag(&format!("journal-{what}-file")));
         refused.start().unwrap();
         // The adapter waits some seconds for the journal before it reports the reason.
-        wait_until(reason, async || {
+        eventually(reason, async || {
             let page = refused.page("/readyz").await.map_or(String::new(), |page| page.body);
             let has_reason = |text: &str| text.contains("waiting for the journal: ") && text.contains(reason);
             has_reason(&refused.log_text()) && has_reason(&page) && page.contains(" failed: no-journal: ")
         })
-        .await;
-        assert!(refused.wait_ready_within(Duration::from_secs(1)).await.is_err(), "the adapter became ready");
+        .await
+        .unwrap();
+        assert!(!refused.is_ready().await, "the adapter became ready");
         refused.kill9();
     }
     deployment.stop().await.unwrap();

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use local_cluster::{Deployment, certificate_files, issue};
+use local_cluster::{Deployment, certificate_files, eventually, issue};
 use serde_json::Value;
 
 use crate::support::{Etcdctl, RunningCommand, require_certificates};
@@ -11,7 +11,7 @@ use crate::support::{Etcdctl, RunningCommand, require_certificates};
 async fn etcdctl_works_on_an_ephemeral_adapter() {
     let deployment = Deployment::ephemeral().start().await.unwrap();
     let Some(ctl) = Etcdctl::of(&deployment) else { return };
-    try_every_command(&ctl);
+    try_every_command(&ctl).await;
     deployment.stop().await.unwrap();
 }
 
@@ -19,7 +19,7 @@ async fn etcdctl_works_on_an_ephemeral_adapter() {
 async fn etcdctl_works_on_a_real_journal() {
     let deployment = Deployment::separate(1).start().await.unwrap();
     let Some(ctl) = Etcdctl::of(&deployment) else { return };
-    try_every_command(&ctl);
+    try_every_command(&ctl).await;
     deployment.stop().await.unwrap();
 }
 
@@ -61,11 +61,11 @@ async fn etcdctl_check_perf_passes_its_throughput() {
     deployment.stop().await.unwrap();
 }
 
-fn try_every_command(ctl: &Etcdctl) {
+async fn try_every_command(ctl: &Etcdctl) {
     keys(ctl);
     transactions(ctl);
     watches(ctl);
-    leases(ctl);
+    leases(ctl).await;
     locks_and_elections(ctl);
     maintenance(ctl);
     users(ctl);
@@ -134,7 +134,7 @@ fn watches(ctl: &Etcdctl) {
     assert_eq!(past.next(9), ["PUT", "w/1", "a", "PUT", "w/1", "b", "DELETE", "w/1", ""]);
 }
 
-fn leases(ctl: &Etcdctl) {
+async fn leases(ctl: &Etcdctl) {
     let granted = ctl.stdout(&["lease", "grant", "60"]);
     let id = granted.split_whitespace().nth(1).unwrap().to_owned();
     assert!(granted.ends_with("granted with TTL(60s)\n"), "{granted}");
@@ -149,16 +149,12 @@ fn leases(ctl: &Etcdctl) {
     assert!(ctl.fails(&["put", "leased", "x", "--lease", &id]).contains("requested lease not found"));
     assert!(ctl.stdout(&["lease", "timetolive", &id]).contains("already expired"));
 
-    let begun = std::time::Instant::now();
+    let earliest_end = std::time::Instant::now() + Duration::from_millis(3500);
     let short = ctl.stdout(&["lease", "grant", "4"]);
     let id = short.split_whitespace().nth(1).unwrap().to_owned();
     ctl.stdout(&["put", "short", "x", "--lease", &id]);
-    assert_eq!(ctl.stdout(&["get", "short", "--print-value-only"]), "x\n");
-    while !ctl.stdout(&["get", "short"]).is_empty() {
-        assert!(begun.elapsed() < Duration::from_secs(15), "the lease never expired");
-        std::thread::sleep(Duration::from_millis(50));
-    }
-    assert!(begun.elapsed() > Duration::from_millis(3500), "the lease expired early: {:?}", begun.elapsed());
+    eventually("the lease has expired", async || ctl.stdout(&["get", "short"]).is_empty()).await.unwrap();
+    assert!(std::time::Instant::now() > earliest_end, "the lease expired early");
 }
 
 fn locks_and_elections(ctl: &Etcdctl) {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use etcd_http2::frame::{self, PREFACE, flag, kind};
 use etcd_http2::{fuzz, hpack};
-use local_cluster::{Client, Deployment};
+use local_cluster::{Client, Deployment, PATIENCE, eventually, let_pass};
 use prost::encoding;
 use proto::etcd::auth_client::AuthClient;
 use proto::etcd::*;
@@ -17,9 +17,9 @@ use proto::schema::{self, Field, Kind, Method};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
-use crate::support::{TIMEOUT, metric_value, wait_until};
+use crate::support::metric_value;
 
 const BUDGET_BYTES: u64 = 128 << 20;
 /// Calls of each method that are open at once.
@@ -200,11 +200,12 @@ async fn attack_every_method(calls: fn(&Method, &str) -> Option<Vec<bytes::Bytes
                 ..Default::default()
             });
             put.metadata_mut().insert("token", token.parse().unwrap());
-            let (put, ()) = tokio::join!(timeout(TIMEOUT, other.kv.put(put)), sleep(ATTACK_TIME));
+            let (put, ()) =
+                tokio::join!(timeout(PATIENCE, other.kv.put(put)), let_pass(ATTACK_TIME, "the length of the attack"));
             assert!(matches!(put, Ok(Ok(_))), "{}: the other client's put: {put:?}", method.path);
             drop(open);
             let held = "adapter_memory_bytes{part=\"connections\"}";
-            wait_until("the memory is released", async || metric_value(adapter, held).await < 1 << 20).await;
+            eventually("the memory is released", async || metric_value(adapter, held).await < 1 << 20).await.unwrap();
             let grown = status_bytes(pid, "VmHWM").saturating_sub(idle);
             println!("{}: {} MiB above the idle size", method.path, grown >> 20);
             assert!(grown < 2 * BUDGET_BYTES, "{}: {} MiB above the idle size", method.path, grown >> 20);

@@ -2,19 +2,12 @@
 
 use std::time::Duration;
 
-use local_cluster::{Adapter, Deployment, Options};
-
-use crate::support::TIMEOUT;
+use local_cluster::{Adapter, Deployment, Options, eventually};
 
 #[tokio::test]
 async fn reads_through_the_nearest_node_are_never_stale() {
     let deployment = in_zones(3).await;
-    let found = async {
-        while near_readers(&deployment) < 2 {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(TIMEOUT, found).await.expect("two adapters have a follower in their zone");
+    eventually("two adapters have a follower in their zone", async || near_readers(&deployment) >= 2).await.unwrap();
     read_while_nodes_restart(&deployment).await;
     deployment.stop().await.unwrap();
 }
@@ -24,12 +17,7 @@ async fn among_five_voters_adapters_read_from_the_leader_alone() {
     let deployment = in_zones(5).await;
     read_while_nodes_restart(&deployment).await;
     // For a moment, an adapter may take a node that was just elected for a near follower.
-    let alone = async {
-        while near_readers(&deployment) > 0 {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(TIMEOUT, alone).await.expect("no adapter keeps reading from a follower");
+    eventually("no adapter reads from a follower", async || near_readers(&deployment) == 0).await.unwrap();
     deployment.stop().await.unwrap();
 }
 

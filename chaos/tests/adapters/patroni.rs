@@ -3,11 +3,8 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
-use local_cluster::{Deployment, get, procfs, skipped};
-
-use crate::support::wait_until;
+use local_cluster::{Deployment, PATIENCE, eventually, get, procfs, skipped};
 
 /// PostgreSQL refuses to run as root, so it runs as this user, which Debian's package creates.
 const USER: &str = "postgres";
@@ -48,7 +45,7 @@ impl Database {
     }
 
     async fn has_role(&self, role: &str) -> bool {
-        get(self.rest, role, Duration::from_secs(1)).await.is_ok_and(|page| page.status == 200)
+        get(self.rest, role, PATIENCE).await.is_ok_and(|page| page.status == 200)
     }
 
     fn sql(&self, programs: &str, statement: &str) -> Option<String> {
@@ -106,23 +103,25 @@ async fn patroni_fails_over_postgresql_through_adapters() {
         assert!(Command::new("chown").arg(USER).arg(dir.path()).status().unwrap().success());
     }
     let mut databases = [1, 2].map(|number| Database::start(number, dir.path(), &programs, &deployment));
-    wait_until("one database is the leader, and the other its replica", async || {
+    eventually("one database is the leader, and the other its replica", async || {
         // Try both orders in turn. The wait ends with the leader in the first place.
         databases.swap(0, 1);
         databases[0].has_role("/leader").await && databases[1].has_role("/replica").await
     })
-    .await;
+    .await
+    .unwrap();
     let [leader, replica] = &mut databases;
     leader.sql(&programs, "create table t(x int); insert into t values (7)").expect("the leader takes writes");
-    wait_until("the write is replicated", async || replica.sql(&programs, "select x from t").as_deref() == Some("7"))
-        .await;
+    eventually("the write is replicated", async || replica.sql(&programs, "select x from t").as_deref() == Some("7"))
+        .await
+        .unwrap();
 
     // Kill one adapter as well as the leading database. The replica's Patroni must take over through the other adapter.
     deployment[0].kill9();
     leader.kill();
-    wait_until("the replica takes over", async || replica.has_role("/leader").await).await;
+    eventually("the replica takes over", async || replica.has_role("/leader").await).await.unwrap();
     let insert = "insert into t values (8)";
-    wait_until("the replica accepts writes", async || replica.sql(&programs, insert).is_some()).await;
+    eventually("the replica accepts writes", async || replica.sql(&programs, insert).is_some()).await.unwrap();
     assert_eq!(replica.sql(&programs, "select sum(x) from t").as_deref(), Some("15"));
     drop(databases);
     deployment.stop().await.unwrap();

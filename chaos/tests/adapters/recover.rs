@@ -7,15 +7,18 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use journal_client::{Change, Entry, Journal, ReadJournal};
-use local_cluster::{Client, Cluster, Deployment, Node, Options, Recorder, Running, Workload, run};
+use local_cluster::{
+    Client, Cluster, Deployment, Node, Options, PATIENCE, Recorder, Running, Timers, Workload, eventually, let_pass,
+    run,
+};
 use proto::etcd::watch_client::WatchClient;
 use proto::etcd::watch_request::RequestUnion;
 use proto::etcd::{WatchCreateRequest, WatchRequest, WatchResponse};
 use proto::{JournalId, NodeId};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
 use tonic::Streaming;
 
-use crate::support::{TIMEOUT, lose_disks, metric_value, put, restart_nodes, serves, wait_archiver_metric, wait_until};
+use crate::support::{lose_disks, metric_value, put, restart_nodes, serves, wait_archiver_metric};
 
 const NOTHING_LOST: &str = "Verdict: no known adapter acknowledged more.";
 const SHORT_WAIT: &str = "--wait=500ms";
@@ -62,8 +65,8 @@ async fn a_recovery_keeps_the_adapters_writes_and_its_clients() {
     // The client does what Kubernetes' reflector does: it resumes its watch, is told to list anew, and watches again.
     let raised = put(&deployment[0], "after").await;
     assert!(raised > RAISED && adapter.child("child") == process);
-    assert!(!matches!(timeout(TIMEOUT, watching.message()).await.unwrap(), Ok(Some(it)) if !it.canceled));
-    wait_until("the same client reads", async || client.get("late").await.is_ok_and(|it| it.is_some())).await;
+    assert!(!matches!(timeout(PATIENCE, watching.message()).await.unwrap(), Ok(Some(it)) if !it.canceled));
+    eventually("the same client reads", async || client.get("late").await.is_ok_and(|it| it.is_some())).await.unwrap();
     assert!(next(&mut watch(&client, revision + 1).await).await.compact_revision > RAISED);
     assert_eq!(next(&mut watch(&client, raised).await).await.events[0].kv.as_ref().unwrap().key, "after");
     assert!(run(&mut bare(&[])).unwrap().contains("there is nothing to recover"));
@@ -81,7 +84,7 @@ async fn new_addresses_take_over_unless_the_old_majority_has_returned() {
     put(adapter, "first").await;
     nodes.iter().for_each(Node::kill9);
     new.cluster().nodes().iter().for_each(|node| node.start().unwrap());
-    wait_until("the adapter has lost its journal", async || !adapter.is_ready().await).await;
+    eventually("the adapter has lost its journal", async || !adapter.is_ready().await).await.unwrap();
 
     let [script, log, asked, go] = ["fence", "tool-log", "asked", "go"].map(|name| new.path(name));
     let waits = format!("if grep -q ^writing {log}; then touch {asked}; until [ -e {go} ]; do sleep 0.1; done; fi");
@@ -90,11 +93,13 @@ async fn new_addresses_take_over_unless_the_old_majority_has_returned() {
         ["recover", "--yes", SHORT_WAIT, "--endpoints", &adapter.client_url(), "--fence", &format!("sh {script}")];
     let mut slow = tool(&new, &flags).stdout(File::create(&log).unwrap()).spawn().unwrap();
     let printed = || std::fs::read_to_string(&log).unwrap();
-    wait_until("the fence is asked for the last time", async || std::fs::exists(&asked).unwrap()).await;
+    eventually("the fence is asked for the last time", async || std::fs::exists(&asked).unwrap()).await.unwrap();
     nodes.iter().for_each(|node| node.start().unwrap());
     put(adapter, "revived").await;
     std::fs::write(&go, "").unwrap();
-    wait_until("the command notices", async || printed().rsplit("writing").next().unwrap().contains("blocked")).await;
+    eventually("the command notices", async || printed().rsplit("writing").next().unwrap().contains("blocked"))
+        .await
+        .unwrap();
     slow.kill().and_then(|()| slow.wait()).unwrap();
     assert!(!printed().contains("is recovered"), "{}", printed());
 
@@ -153,21 +158,21 @@ async fn a_catalogue_without_a_majority_is_recovered_from_the_working_journal() 
         [cluster.journal("kubernetes").await.unwrap().id(), cluster.journal("audit").await.unwrap().id()];
     let old = cluster.status(0).await.unwrap().node_id;
     nodes[3].start().unwrap();
-    wait_until("n4 answers", async || cluster.status(3).await.is_ok()).await;
+    eventually("n4 answers", async || cluster.status(3).await.is_ok()).await.unwrap();
     for (led, leader) in [(JournalId::SYSTEM, 1), (journal, 1), (audit, 0)] {
         let to = Some(NodeId(cluster.status(leader).await.unwrap().node_id));
         let leads = async || {
             let _ = admin.transfer_leader(led, to).await;
             cluster.leader_of(led).await.ok() == Some(leader)
         };
-        wait_until("the leadership has moved", leads).await;
+        eventually("the leadership has moved", leads).await.unwrap();
     }
     cluster.link(0, 3).cut();
     cluster.link(2, 3).cut();
     let replace = Change::Replace { old: NodeId(old), new_address: nodes[3].endpoint().to_string() };
-    wait_until("the exchange begins", async || admin.change_members(replace.clone()).await.is_ok()).await;
+    eventually("the exchange begins", async || admin.change_members(replace.clone()).await.is_ok()).await.unwrap();
     let has_left = async || Some(!cluster.status(1).await.ok()?.group(journal)?.voters.contains(&old));
-    wait_until("n1 has left the journal", async || has_left().await == Some(true)).await;
+    eventually("n1 has left the journal", async || has_left().await == Some(true)).await.unwrap();
     nodes[2].kill9();
     lose_disks(&nodes[..1]);
     lose_disks(&nodes[2..3]);
@@ -222,7 +227,7 @@ async fn end_a_fork(continues: &str, [kept, set_aside]: [&str; 2]) {
     nodes[0].start().unwrap();
     deployment[0].start().unwrap();
     let _archiver = deployment.archiver(&["--every=100ms", "--verify-every=0s"]).unwrap();
-    wait_until("n1 is forked", async || cluster.status(0).await.is_ok_and(|it| it.fork.is_some())).await;
+    eventually("n1 is forked", async || cluster.status(0).await.is_ok_and(|it| it.fork.is_some())).await.unwrap();
     deployment[0].wait_log("handing out the store").await.unwrap();
 
     let printed = recover(&deployment, &[&deployment.archive()]).finish().await.unwrap_err();
@@ -263,8 +268,9 @@ async fn volumes_that_are_mounted_late_or_return_do_no_harm() {
     recover(&deployment, &[]).finish().await.unwrap();
     let raised = put(&deployment[0], "third").await;
     mount(&nodes[..2]);
-    wait_until("the old nodes retire", async || nodes[..2].iter().all(|node| node.dir().join("retired").exists()))
-        .await;
+    eventually("the old nodes retire", async || nodes[..2].iter().all(|node| node.dir().join("retired").exists()))
+        .await
+        .unwrap();
     recover(&deployment, &[]).finish().await.unwrap();
     assert!(put(&deployment[0], "fourth").await > raised + 100);
     serves(&deployment[0], &["first", "second", "third"], &[]).await;
@@ -306,7 +312,7 @@ async fn a_survivor_is_the_source_if_it_is_furthest_and_has_a_checkpoint() {
     put_beyond_the_second_adapter("lost").await;
     nodes[2].start().unwrap();
     let (admin, survivor) = (client.admin(), nodes[2].endpoint().to_string());
-    wait_until("the survivor retires", async || admin.retire(&survivor, &old.cluster_id).await.is_ok()).await;
+    eventually("the survivor retires", async || admin.retire(&survivor, &old.cluster_id).await.is_ok()).await.unwrap();
     let mut retired = std::fs::read_dir(nodes[2].dir().join("retired")).unwrap().map(|it| it.unwrap().path());
     let retired = retired.find(|dir| dir.to_string_lossy().contains(&old.cluster_id)).unwrap();
     std::fs::remove_dir_all(retired.join("groups").join(old.checkpoints[0].id.to_string())).unwrap();
@@ -404,15 +410,11 @@ async fn two_recoveries_may_be_killed_at_each_step() {
     lose_disks(&nodes[..2]);
     let two = || [(); 2].map(|()| recover(&deployment, &[]));
     for step in ["reading", "Plan", "retiring", "writing", "Recovery of"] {
-        let (recoveries, deadline) = (two(), Instant::now() + 2 * TIMEOUT);
+        let recoveries = two();
         let has_reached = |it: &Running| it.printed().contains(step) || it.printed().contains("nothing to recover");
-        while !recoveries.iter().any(has_reached) {
-            assert!(Instant::now() < deadline, "{step}: {:#?}", recoveries.each_ref().map(Running::printed));
-            sleep(Duration::from_millis(2)).await;
-        }
+        eventually(step, async || recoveries.iter().any(has_reached)).await.unwrap();
         if step == "retiring" || step == "writing" {
-            // Let the first request of the step arrive.
-            sleep(Duration::from_millis(100)).await;
+            let_pass(Duration::from_millis(100), "the first request of the step arrives").await;
         }
         println!("killed at {step}: {:#?}", recoveries.each_ref().map(Running::printed));
         drop(recoveries);
@@ -435,14 +437,15 @@ async fn start(adapters: usize) -> Deployment {
 
 /// Small segments, because each start and each opening of a retired log reads them to their end.
 fn small() -> Options {
-    Options { flags: vec!["--segment-size=4MiB".into(), "--entry-max=2MiB".into()], ..Options::default() }
+    let flags = vec!["--segment-size=4MiB".into(), "--entry-max=2MiB".into()];
+    Options { flags, timers: Timers::Short, ..Options::default() }
 }
 
 /// Waits until the newest moment of the archive has this number of keys.
 async fn wait_archived(deployment: &Deployment, keys: usize) {
     let mut newest = tool(deployment, &["restore", "--file=unused", "--dry-run", "--from", &deployment.archive()]);
     let has_keys = |printed: String| printed.contains(&format!(" {keys} keys"));
-    wait_until("the keys are archived", async || run(&mut newest).is_ok_and(has_keys)).await;
+    eventually("the keys are archived", async || run(&mut newest).is_ok_and(has_keys)).await.unwrap();
 }
 
 /// Waits until a node has synced all that the journal holds now.
@@ -450,7 +453,7 @@ async fn wait_current(cluster: &Cluster, number: usize) {
     let journal = cluster.client().unwrap().journal(&"kubernetes".parse().unwrap()).await.unwrap();
     let tail = journal.check_tail().await.unwrap().tail.0;
     let durable = async || Some(cluster.status(number).await.ok()?.group(journal.id())?.durable);
-    wait_until("the node is current", async || durable().await >= Some(tail)).await;
+    eventually("the node is current", async || durable().await >= Some(tail)).await.unwrap();
 }
 
 fn unmount(nodes: &[Node]) {
@@ -502,5 +505,5 @@ async fn watch(client: &Client, start_revision: i64) -> Streaming<WatchResponse>
 }
 
 async fn next(responses: &mut Streaming<WatchResponse>) -> WatchResponse {
-    timeout(TIMEOUT, responses.message()).await.unwrap().unwrap().unwrap()
+    timeout(PATIENCE, responses.message()).await.unwrap().unwrap().unwrap()
 }

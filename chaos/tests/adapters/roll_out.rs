@@ -11,11 +11,12 @@ use std::process::Command;
 use std::time::Duration;
 
 use local_cluster::{
-    Adapter, Deployment, Options, Process, Recorder, Signal, SlowDiskLibrary, Workload, repository, sibling_program,
+    Adapter, Deployment, Options, Process, Recorder, Signal, SlowDiskLibrary, Timers, Workload, eventually, let_pass,
+    repository, sibling_program,
 };
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
-use crate::support::{TIMEOUT, metric_value, wait_until};
+use crate::support::metric_value;
 
 /// The key whose hash the release `changed` computes differently.
 const KEY: &str = "/hashed/differently";
@@ -54,12 +55,13 @@ fn write_program(path: &Path, line: &str) {
 
 impl Machine {
     async fn start(kind: Canary) -> Option<Machine> {
-        let mut options = Options::default();
+        let mut options = Options { timers: Timers::Production, ..Options::default() };
         let Some(slow_disk) = SlowDiskLibrary::preload(&mut options).unwrap() else {
             local_cluster::skipped("there is no C compiler");
             return None;
         };
-        let deployment = Deployment::separate(3).nodes(options).prepare().await.unwrap();
+        // The script compares sync times, so the nodes need a real disk.
+        let deployment = Deployment::separate(3).nodes(options).below(&std::env::temp_dir()).prepare().await.unwrap();
         let path = |name: &str| deployment.dir().join(name);
         let real = sibling_program("etcd-adapter").unwrap();
         let release = |name: &str, preload: &Path| {
@@ -131,7 +133,7 @@ impl Machine {
         if self.kind == Canary::NodeUnit {
             let node = self.deployment.cluster().node(0);
             node.terminate();
-            node.wait_end(TIMEOUT).await.unwrap();
+            node.wait_end().await.unwrap();
             node.start().unwrap();
             if installed.contains("slowed") {
                 self.slow_disk.slow_down(node, Duration::from_millis(30)).unwrap();
@@ -145,17 +147,19 @@ impl Machine {
 
     /// Runs the script to its end. Returns its exit code and its output.
     async fn run(&mut self, command: Command, meanwhile: Meanwhile) -> (Option<i32>, String) {
-        let (log, began, mut meanwhile) = (self.path("output"), Instant::now(), Some(meanwhile));
+        let log = self.path("output");
+        let deadline = Instant::now() + RUN_MAX;
+        let mut meanwhile = Some(meanwhile);
         fs::write(&log, "").unwrap();
         let mut script = Process::spawn(command, &log).unwrap();
         loop {
             let (ended, output) = (script.ended(), fs::read_to_string(&log).unwrap());
             if let Some(status) = ended {
-                println!("{status} after {:.0?}:\n{output}", began.elapsed());
+                println!("{status}:\n{output}");
                 self.recorder.check_so_far(&self.deployment[2..]).await.unwrap();
                 return (status.code(), output);
             }
-            assert!(began.elapsed() < RUN_MAX, "{output}\n{}", self.deployment[0].log_end());
+            assert!(Instant::now() < deadline, "{output}\n{}", self.deployment[0].log_end());
             match meanwhile.take_if(|_| output.contains("comparing for")) {
                 Some(Meanwhile::PutKey) => {
                     self.deployment.client(1).put(KEY, "v").await.unwrap();
@@ -164,7 +168,7 @@ impl Machine {
                 Some(Meanwhile::Nothing) | None => {}
             }
             self.manage().await;
-            sleep(Duration::from_millis(50)).await;
+            let_pass(Duration::from_millis(50), "the pace of the service manager").await;
         }
     }
 
@@ -192,11 +196,12 @@ async fn a_changed_hash_is_stopped_by_the_canary_and_by_the_rehearsal() {
     // No entry shows the bug yet, so the rehearsal says yes.
     let ended = machine.roll_out("changed", Meanwhile::PutKey).await;
     machine.check(ended, 1, "worse: ", "old");
-    wait_until("the old release agrees again", async || {
+    eventually("the old release agrees again", async || {
         metric_value(&machine.deployment[0], "adapter_hash_comparisons_total").await > 0
             && metric_value(&machine.deployment[0], "adapter_disagrees").await == 0
     })
-    .await;
+    .await
+    .unwrap();
     let pid = machine.deployment[0].pid();
     let ended = machine.roll_out("changed", Meanwhile::Nothing).await;
     machine.check(ended, 1, "No: the replayed state differs", "old");

@@ -1,10 +1,8 @@
 //! Compares the output of etcdctl for an adapter with its output for etcd. Only ids, addresses, sizes and
 //! times may differ.
 
-use std::time::Duration;
-
-use local_cluster::Deployment;
 use local_cluster::members::{Program, stock};
+use local_cluster::{Deployment, eventually};
 use serde_json::Value;
 
 use crate::support::{Etcdctl, RunningCommand};
@@ -16,13 +14,13 @@ async fn etcdctl_prints_the_same_for_an_adapter_and_etcd() {
     let deployment = Deployment::ephemeral().start().await.unwrap();
     let (Some(theirs), Some(ours)) = (Etcdctl::of(&etcd), Etcdctl::of(&deployment)) else { return };
     let mut pair = Pair { sides: [Side::of(theirs), Side::of(ours)], compared: 0, differences: Vec::new() };
-    compare(&mut pair);
+    compare(&mut pair).await;
     println!("    etcdctl: {} outputs compared", pair.compared);
     assert!(pair.differences.is_empty(), "{}", pair.differences.join("\n"));
     deployment.stop().await.unwrap();
 }
 
-fn compare(pair: &mut Pair) {
+async fn compare(pair: &mut Pair) {
     keys(pair);
     transactions(pair);
     watches(pair);
@@ -31,7 +29,7 @@ fn compare(pair: &mut Pair) {
     maintenance(pair);
     leases(pair);
     locks(pair);
-    mirrors(pair);
+    mirrors(pair).await;
 }
 
 /// One of the two servers that are compared: etcd, or the adapter.
@@ -412,23 +410,20 @@ fn locks(pair: &mut Pair) {
 }
 
 /// Runs `etcdctl make-mirror` from etcd to the adapter, and then from the adapter to etcd.
-fn mirrors(pair: &mut Pair) {
+async fn mirrors(pair: &mut Pair) {
     for (from, to, prefix) in [(0, 1, "mirror/there/"), (1, 0, "mirror/back/")] {
         let (source, mirror) = (&pair.sides[from].ctl, &pair.sides[to].ctl);
         let key = |number: i32| format!("{prefix}{number}");
         (0..3).for_each(|number| drop(source.stdout(&["put", &key(number), "before"])));
         let running = RunningCommand::begin(source, &["make-mirror", mirror.endpoints(), "--prefix", prefix]);
-        let begun = std::time::Instant::now();
-        let wait_for = |wanted: &str| {
-            while mirror.stdout(&["get", prefix, "--prefix"]) != wanted {
-                assert!(begun.elapsed() < Duration::from_secs(30), "the mirror does not have {wanted}");
-                std::thread::sleep(Duration::from_millis(50));
-            }
+        let wait_for = async |wanted: &str| {
+            let has_it = async || mirror.stdout(&["get", prefix, "--prefix"]) == wanted;
+            eventually(&format!("the mirror has {wanted}"), has_it).await.unwrap();
         };
-        wait_for(&(0..3).map(|number| format!("{}\nbefore\n", key(number))).collect::<String>());
+        wait_for(&(0..3).map(|number| format!("{}\nbefore\n", key(number))).collect::<String>()).await;
         source.stdout(&["put", &key(1), "after"]);
         source.stdout(&["del", &key(2)]);
-        wait_for(&format!("{}\nbefore\n{}\nafter\n", key(0), key(1)));
+        wait_for(&format!("{}\nbefore\n{}\nafter\n", key(0), key(1))).await;
         drop(running);
         pair.compared += 1;
     }

@@ -9,10 +9,10 @@ use std::time::Duration;
 use etcd_replica::partitions::TABLE_KEY;
 use etcd_replica::store::{Batch, Depth, KnownRows, Origin, RocksOptions, Store, row_bytes};
 use etcd_state::mvcc::{At, Revision, Row, State};
-use local_cluster::{Client, Deployment, Options};
+use local_cluster::{Client, Deployment, Options, eventually, let_pass};
 use proto::etcd::{CompactionRequest, DeleteRangeRequest};
 
-use crate::support::{metric_value, wait_until};
+use crate::support::metric_value;
 
 /// A disk on which about 13 MiB of entries fit, and 4 MiB of a checkpoint beside them.
 const NODE_FLAGS: [&str; 4] = ["--disk-quota=32MiB", "--segment-size=1MiB", "--entry-max=256KiB", "--space-low=16MiB"];
@@ -32,27 +32,30 @@ async fn fill_and_delete(tail_bytes: u64, given_up: u64) {
             break;
         }
     }
-    wait_until("the first checkpoint is given up", async || {
+    eventually("the first checkpoint is given up", async || {
         metric_value(&deployment[0], "adapter_checkpoints_given_up_total").await >= given_up
     })
-    .await;
+    .await
+    .unwrap();
     let delete = DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: false };
     let mut revision = 0;
-    wait_until("the delete succeeds", async || {
+    eventually("the delete succeeds", async || {
         let deleted = client.kv.delete_range(delete.clone()).await;
         deleted.map(|deleted| revision = deleted.into_inner().header.unwrap().revision).is_ok()
     })
-    .await;
+    .await
+    .unwrap();
     let compaction = CompactionRequest { revision, physical: false };
-    wait_until("the compaction succeeds", async || client.kv.compact(compaction).await.is_ok()).await;
+    eventually("the compaction succeeds", async || client.kv.compact(compaction).await.is_ok()).await.unwrap();
 
     let name = "kubernetes".parse().unwrap();
     let journal = deployment.cluster().client().unwrap().journal(&name).await.unwrap();
-    wait_until("the journal is trimmed, and takes writes", async || {
+    eventually("the journal is trimmed, and takes writes", async || {
         let is_written = client.put("after", vec![7; 100_000]).await.is_ok();
         is_written && journal_client::ReadJournal::describe(&journal).await.unwrap().start.0 > 1
     })
-    .await;
+    .await
+    .unwrap();
     deployment.stop().await.unwrap();
 }
 
@@ -79,8 +82,8 @@ async fn a_disk_that_node_leases_fill_is_trimmed_under_their_load() {
     let mut client = deployment.client(0);
     let table = "leases default essential /registry/leases/kube-node-lease/";
     client.put(TABLE_KEY, table).await.unwrap();
-    // Adapters read the table ten times a second.
-    tokio::time::sleep(Duration::from_millis(500)).await;
+    let is_in_force = async || deployment[0].page("/metrics").await.unwrap().body.contains("partition=\"leases\"");
+    eventually("the table is in force", is_in_force).await.unwrap();
 
     let (refused, renewed) = (AtomicUsize::new(0), AtomicUsize::new(0));
     let renew = async |node: usize, mut client: Client| {
@@ -90,23 +93,24 @@ async fn a_disk_that_node_leases_fill_is_trimmed_under_their_load() {
                 Err(status) => {
                     assert_eq!(status.message(), "etcdserver: mvcc: database space exceeded");
                     refused.fetch_add(1, Ordering::Relaxed);
-                    tokio::time::sleep(Duration::from_millis(5)).await;
+                    let_pass(Duration::from_millis(5), "the pace of the load").await;
                 }
             }
         }
     };
     let check = async {
-        wait_until("the disk is full", async || refused.load(Ordering::Relaxed) > 0).await;
-        wait_until("the compaction succeeds", async || {
+        eventually("the disk is full", async || refused.load(Ordering::Relaxed) > 0).await.unwrap();
+        eventually("the compaction succeeds", async || {
             let Ok(Some((_, revision))) = client.get("/registry/leases/kube-node-lease/0").await else { return false };
             client.kv.compact(CompactionRequest { revision, physical: false }).await.is_ok()
         })
-        .await;
+        .await
+        .unwrap();
         let journal = deployment.cluster().journal("kubernetes").await.unwrap();
         let start = async || journal_client::ReadJournal::describe(&journal).await.unwrap().start.0;
-        wait_until("the journal is trimmed", async || start().await > 1).await;
+        eventually("the journal is trimmed", async || start().await > 1).await.unwrap();
         let before = renewed.load(Ordering::Relaxed);
-        wait_until("renewals succeed again", async || renewed.load(Ordering::Relaxed) > before).await;
+        eventually("renewals succeed again", async || renewed.load(Ordering::Relaxed) > before).await.unwrap();
     };
     tokio::select! {
         _ = futures::future::join_all((0..8).map(|node| renew(node, deployment.client(0)))) => {}
@@ -153,6 +157,7 @@ fn a_sweep_needs_no_more_extra_space_than_the_reserve() {
         let sweep = scope.spawn(|| while store.sweep(REVISIONS, Depth::Full).unwrap() {});
         while !sweep.is_finished() {
             peak = peak.max(mebibytes_in(dir.path()));
+            #[expect(clippy::disallowed_methods, reason = "the interval between two samples")]
             std::thread::sleep(Duration::from_millis(2));
         }
     });

@@ -4,10 +4,10 @@
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
-use local_cluster::{Deployment, run};
+use local_cluster::{Deployment, eventually, let_pass, run};
 use serde_json::Value;
 
-use crate::support::{Etcdctl, wait_until};
+use crate::support::Etcdctl;
 
 fn command(deployment: &Deployment, line: &str) -> Command {
     let mut command = deployment.tool("etcd-adapter", &line.split(' ').collect::<Vec<_>>());
@@ -101,7 +101,7 @@ async fn deleted_keys_come_back_and_live_keys_stay() {
     let refused = deployment.spawn(command(&deployment, &format!("{undelete}=0s --exact"))).unwrap();
     while refused.runs() {
         renewer.put(identity, "x").await.unwrap();
-        tokio::time::sleep(std::time::Duration::from_millis(500)).await;
+        let_pass(std::time::Duration::from_millis(500), "the pace of the renewals").await;
     }
     assert!(refused.finish().await.unwrap_err().contains("because it renews"));
     ctl.stdout(&["del", identity]);
@@ -148,7 +148,7 @@ async fn an_undelete_says_what_has_stopped_it() {
         run(&mut command(&deployment, &format!("partitions put app {quota} app/b"))).unwrap();
         let metric = format!("adapter_partition_quota_bytes{{partition=\"app\"}} {quota}\n");
         let is_in_force = async || deployment[0].page("/metrics").await.unwrap().body.contains(&metric);
-        wait_until("the quota is in force", is_in_force).await;
+        eventually("the quota is in force", is_in_force).await.unwrap();
     };
     client.put("app/b-fills-its-partition", vec![0; 600_000]).await.unwrap();
     set_quota(1 << 19).await;

@@ -9,15 +9,16 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use journal_client::{Entry, Journal, RemoteJournal};
-use local_cluster::{Adapter, Deployment, Options, Process, SlowDiskLibrary, get};
+use local_cluster::{
+    Adapter, Deployment, Options, PATIENCE, Process, SlowDiskLibrary, Timers, eventually, get, let_pass,
+};
 use proto::etcd::{CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
 
 use crate::disk_full::{OnSmallDisks, on_small_disks};
 use crate::file_flipped::{find, flip};
-use crate::support::{append, eventually, skipped};
+use crate::support::{append, skipped};
 
 /// The folders that have alert rules, their tests and a dashboard.
 const DEPLOY: [&str; 2] = [
@@ -39,14 +40,11 @@ const REQUESTS_FAILING: &str = "EtcdRequestsFailing";
 /// Logical size in bytes at which the adapters refuse writes.
 const QUOTA: usize = 2 << 20;
 
-/// Longest wait for an alert to begin or to end.
-const ALERT_MAX: Duration = Duration::from_secs(60);
-
 /// Each fault fires exactly its documented alerts, and the alerts resolve when the fault ends.
 #[tokio::test]
 async fn faults_fire_exactly_their_alerts_and_dashboards_have_data() {
     let Some(programs) = programs() else { return };
-    let mut options = Options::default();
+    let mut options = Options { timers: Timers::Production, ..Options::default() };
     let Some(slow) = SlowDiskLibrary::preload(&mut options).unwrap() else {
         return skipped("no C compiler to build the slow disk");
     };
@@ -71,7 +69,7 @@ async fn faults_fire_exactly_their_alerts_and_dashboards_have_data() {
         let _ = admin.transfer_all_leaders(&faulty.endpoint().to_string(), None).await;
         faulty.page("/metrics").await.is_ok_and(|page| !page.body.lines().any(is_leader))
     };
-    eventually("the node leads nothing", ALERT_MAX, leads_nothing).await;
+    eventually("the node leads nothing", leads_nothing).await.unwrap();
 
     // Add three faults one after the other: a nearly used quota, a slow disk, and a nearly full disk. Then end them
     // together, so that the test waits only once for their alerts to resolve, which takes ten seconds.
@@ -92,21 +90,22 @@ async fn faults_fire_exactly_their_alerts_and_dashboards_have_data() {
     client.compact(CompactionRequest { revision, physical: false }).await.unwrap();
 
     adapters[0].kill_child("child").unwrap();
-    eventually("the alert about leader changes fires", ALERT_MAX, async || {
+    eventually("the alert about leader changes fires", async || {
         let _ = admin.transfer_leader(journal.id(), None).await;
         prometheus.firing().await.contains("JournalLeaderChanges")
     })
-    .await;
+    .await
+    .unwrap();
     let changes = ["EtcdAdapterRestarts", "JournalLeaderChanges"];
     prometheus.expect_firing("an adapter process crashed, and leaders changed often", &changes).await;
 
-    eventually("the node leads nothing", ALERT_MAX, leads_nothing).await;
+    eventually("the node leads nothing", leads_nothing).await.unwrap();
     // Append two entries, and flip a bit of the first one further below. On the node's disk, the second entry proves
     // that the first was synced. The node will therefore treat the flipped bit as damage, not as a torn write.
     let marked = [0xa7, 0xa8].map(|byte| Bytes::from(vec![byte; 4096]));
     for payload in &marked {
         journal.append(Entry::new(payload.clone())).await.unwrap();
-        eventually("the node has the entry", ALERT_MAX, async || find(&faulty.dir(), payload).is_some()).await;
+        eventually("the node has the entry", async || find(&faulty.dir(), payload).is_some()).await.unwrap();
     }
     faulty.kill9();
     prometheus.expect_firing("a node is down", &["JournalNodeDown"]).await;
@@ -134,15 +133,15 @@ async fn faults_fire_exactly_their_alerts_and_dashboards_have_data() {
     client.put(put("/etcd-adapter/partitions", b"tier small\nflood 1KiB /flood/".to_vec())).await.unwrap();
     client.put(put("/flood/one", vec![7; 1024])).await.unwrap();
     prometheus.expect_firing("a partition is full", &["EtcdAdapterPartitionFull", "EtcdAdapterQuota"]).await;
-    eventually("the alert about failing requests fires", ALERT_MAX, async || {
+    eventually("the alert about failing requests fires", async || {
         for _ in 0..100 {
             let _ = client.clone().put(put("/flood/two", vec![7; 1024])).await;
         }
         prometheus.firing().await.contains(REQUESTS_FAILING)
     })
-    .await;
-    // A rate needs two samples of the partitions' new series.
-    sleep(Duration::from_secs(2)).await;
+    .await
+    .unwrap();
+    let_pass(Duration::from_secs(2), "a rate needs two samples of the partitions' new series").await;
 
     prometheus.check_dashboards().await;
 }
@@ -269,7 +268,7 @@ fn load(journal: &Arc<RemoteJournal>, adapters: &[Adapter]) -> JoinSet<()> {
     load.spawn(async move {
         loop {
             let _ = append(&journal, "an entry").await;
-            sleep(Duration::from_millis(20)).await;
+            let_pass(Duration::from_millis(20), "the pace of the load").await;
         }
     });
     for adapter in adapters {
@@ -278,7 +277,7 @@ fn load(journal: &Arc<RemoteJournal>, adapters: &[Adapter]) -> JoinSet<()> {
             loop {
                 let _ = client.put(put("registry/pods/one", vec![1; 10])).await;
                 let _ = client.range(RangeRequest { key: "registry/pods/one".into(), ..Default::default() }).await;
-                sleep(Duration::from_millis(50)).await;
+                let_pass(Duration::from_millis(50), "the pace of the load").await;
             }
         });
     }
@@ -327,7 +326,7 @@ impl Prometheus {
     async fn call_api(&self, path: &str, parameters: &[(&str, &str)]) -> Result<Value, String> {
         let parameters: Vec<_> = parameters.iter().map(|(name, value)| format!("{name}={}", encoded(value))).collect();
         let path = format!("/api/v1/{path}?{}", parameters.join("&"));
-        let page = get(self.address, &path, Duration::from_secs(20)).await.map_err(|error| error.to_string())?;
+        let page = get(self.address, &path, PATIENCE).await.map_err(|error| error.to_string())?;
         let mut answer: Value = serde_json::from_str(&page.body).map_err(|error| format!("{error}: {}", page.body))?;
         if answer["status"] == "success" { Ok(answer["data"].take()) } else { Err(answer["error"].to_string()) }
     }
@@ -342,24 +341,21 @@ impl Prometheus {
     /// Waits until exactly these alerts and those in `lasting` fire. `SLOW_TO_RESOLVE` and `REQUESTS_FAILING` may fire
     /// as well. Prints how the alerts change meanwhile.
     async fn expect_firing(&mut self, fault: &str, alerts: &[&str]) {
-        let begun = Instant::now();
         let mut expected = self.lasting.clone();
         expected.extend(alerts.iter().map(|alert| (*alert).to_owned()));
         println!("    {fault}");
         let mut last = None;
-        loop {
+        let fires_as_expected = async || {
             let firing = self.firing().await;
             if last.as_ref() != Some(&firing) {
-                println!("    {:6.1} s: {firing:?}", begun.elapsed().as_secs_f64());
+                println!("      {firing:?}");
             }
+            last = Some(firing.clone());
             let may_fire = |alert: &String| alert == SLOW_TO_RESOLVE || alert == REQUESTS_FAILING;
-            if firing.is_superset(&expected) && firing.difference(&expected).all(may_fire) {
-                break;
-            }
-            assert!(begun.elapsed() < ALERT_MAX, "{fault}: expected {expected:?}, but these alerts fire: {firing:?}");
-            last = Some(firing);
-            sleep(Duration::from_millis(100)).await;
-        }
+            let is_expected = firing.is_superset(&expected) && firing.difference(&expected).all(may_fire);
+            if is_expected { Ok(()) } else { Err(firing) }
+        };
+        eventually(&format!("{fault}, and only {expected:?} fire"), fires_as_expected).await.unwrap();
         self.lasting = expected.into_iter().filter(|alert| LASTING.contains(&alert.as_str())).collect();
     }
 

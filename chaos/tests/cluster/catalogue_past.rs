@@ -1,11 +1,9 @@
 //! The catalogue (the list of journals and members) changes many times, and its old versions do not accumulate.
 
-use std::time::Duration;
-
-use local_cluster::{Cluster, Options};
+use local_cluster::{Cluster, Options, eventually};
 use proto::JournalId;
 
-use crate::support::{append, eventually};
+use crate::support::append;
 
 #[tokio::test]
 async fn old_catalogue_versions_are_trimmed() {
@@ -23,13 +21,14 @@ async fn old_catalogue_versions_are_trimmed() {
     cluster.wait_ready().await.unwrap();
     for node in cluster.nodes() {
         let what = format!("{} has trimmed the first 200 changes", node.name());
-        eventually(&what, Duration::from_secs(30), async || {
+        eventually(&what, async || {
             let page = node.page("/metrics").await.unwrap().body;
             let line = page.lines().find(|line| line.starts_with("journal_start_position{journal=\"0\"}"));
             let start = line.and_then(|line| line.rsplit_once(' ')?.1.parse::<f64>().ok());
             start.is_some_and(|start| start > 200.0)
         })
-        .await;
+        .await
+        .unwrap();
     }
     for node in cluster.nodes() {
         node.kill9();

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use local_cluster::installed::DocPage;
-use local_cluster::{Cluster, Options, run, sibling_program};
+use local_cluster::{Cluster, Options, eventually, run, sibling_program};
 
 /// Runs `journal` in `dir`. Returns its output if it succeeds, and else its error message.
 fn journal(dir: &Path, arguments: &str) -> Result<String, String> {
@@ -81,9 +81,9 @@ async fn the_files_run_a_cluster_with_rules_and_are_renewed() {
     let appends = async || {
         run(Command::new("sh").current_dir(dir).args(["-ec", &append])).is_ok_and(|it| it.contains("\"position\""))
     };
-    crate::support::eventually("the nodes have the new rule", std::time::Duration::from_secs(60), appends).await;
+    eventually("the nodes have the new rule", appends).await.unwrap();
     let read = async || call("program-shop", "tail orders --long").is_ok_and(|it| it.contains("program:shop\tpaid 17"));
-    crate::support::eventually("the program reads its entry", std::time::Duration::from_secs(60), read).await;
+    eventually("the program reads its entry", read).await.unwrap();
     assert_refused(call("program-shop", "tail kubernetes"), "may do nothing");
     let narrower = journal(dir, "certificates pki --program shop --may read --journals orders").unwrap();
     assert!(narrower.contains("earlier rules for journal:program:shop stay in force"), "{narrower}");
@@ -95,7 +95,7 @@ async fn the_files_run_a_cluster_with_rules_and_are_renewed() {
     let before = expiry().await;
     journal(dir, "certificates pki").unwrap();
     let renewed = async || expiry().await > before + 300.0 * 86_400.0;
-    crate::support::eventually("the node has a new certificate", std::time::Duration::from_secs(60), renewed).await;
+    eventually("the node has a new certificate", renewed).await.unwrap();
     call("adapter-cp1", "append kubernetes second").unwrap();
 }
 

@@ -7,11 +7,10 @@ use std::time::Duration;
 use journal_client::{Error, Settings};
 use local_cluster::check::history::Outcome;
 use local_cluster::check::traffic::Load;
-use local_cluster::{Cluster, Options, Page};
-use tokio::time::sleep;
+use local_cluster::{Cluster, Options, Page, Timers, eventually, let_pass};
 
 use crate::metrics::metric_value;
-use crate::support::{ClusterTest, append, eventually};
+use crate::support::{ClusterTest, append};
 
 #[tokio::test]
 async fn the_authority_is_replaced_without_a_restart() {
@@ -24,12 +23,12 @@ async fn the_authority_is_replaced_without_a_restart() {
     let renewal = test.cluster.renew_certificates().unwrap();
     renewal.trust_both().unwrap();
     // Certificates of both authorities are accepted now.
-    let old = test.cluster.client_with_certificate(Some(renewal.outdated()), short()).unwrap();
+    let old = test.cluster.client_with_certificate(Some(renewal.outdated()), Timers::Calm.client_settings()).unwrap();
     old.admin().list().await.unwrap();
     renewal.sign_all().unwrap();
     let new = test.cluster.client().unwrap();
     new.admin().list().await.unwrap();
-    let old = test.cluster.client_with_certificate(Some(renewal.outdated()), short()).unwrap();
+    let old = test.cluster.client_with_certificate(Some(renewal.outdated()), Timers::Calm.client_settings()).unwrap();
     old.admin().list().await.unwrap();
 
     renewal.trust_new_only().unwrap();
@@ -46,9 +45,9 @@ async fn the_authority_is_replaced_without_a_restart() {
         for other in (0..3).filter(|other| *other != number) {
             test.cluster.link(number, other).cut();
         }
-        sleep(Duration::from_millis(20)).await;
+        let_pass(Duration::from_millis(20), "the length of the cut").await;
         test.cluster.heal();
-        sleep(Duration::from_millis(500)).await;
+        test.wait_for_appends().await;
     }
     test.cluster.wait_ready().await.unwrap();
 
@@ -77,10 +76,11 @@ async fn invalid_certificates_are_reported_and_not_used() {
     append(&journal, "still at work").await.unwrap();
     // The count may be 1 or 2. The node fails to load the file when it accepts a connection, and fails a second time if
     // it also opens a connection to another node meanwhile.
-    eventually("the node reports the failure", Duration::from_secs(10), async || {
+    eventually("the node reports the failure", async || {
         metric_value(cluster.node(0), "journal_reload_failures_total").await.is_some_and(|count| count > 0.0)
     })
-    .await;
+    .await
+    .unwrap();
 
     std::fs::write(&certificate_files.cert, good).unwrap();
     cluster.status(0).await.unwrap();

@@ -6,15 +6,14 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use journal_client::{Change, ContentHash, Entry, Journal, ReadJournal, Registered, RemoteJournal, Settings, TailFrom};
 use local_cluster::check::traffic::read_to;
-use local_cluster::{Cluster, Node, Options};
+use local_cluster::{Cluster, Node, Options, PATIENCE, eventually};
 use proto::{JournalId, NodeId, Position};
 
 use crate::metrics::metric_value;
-use crate::support::{append, client_of, eventually, wait_for_change};
+use crate::support::{append, client_of, wait_for_change};
 
 /// Small segments, because each checkpoint is a journal of its own, for which every node preallocates segment files.
 const FLAGS: [&str; 2] = ["--segment-size=4MiB", "--entry-max=2MiB"];
-const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A registered checkpoint. Its whole content is one entry, which holds the text of the field `state`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,30 +37,33 @@ pub async fn checkpoint(journal: &RemoteJournal, state: &str) -> Written {
 
 /// Waits until the journal begins at this position.
 async fn wait_for_start(journal: &RemoteJournal, position: Position) {
-    eventually("the journal is trimmed up to the older checkpoint", TIMEOUT, async || {
+    eventually("the journal is trimmed up to the older checkpoint", async || {
         journal.describe().await.is_ok_and(|description| description.start == position)
     })
-    .await;
+    .await
+    .unwrap();
 }
 
 /// Waits until the node has synced these checkpoints, and no others.
 async fn wait_for_checkpoints(cluster: &Cluster, number: usize, checkpoints: &[&Written]) {
-    eventually("the node has all of both checkpoints", TIMEOUT, async || {
+    eventually("the node has all of both checkpoints", async || {
         let Ok(status) = cluster.status(number).await else { return false };
         let held = |it: &&Written| status.group(it.id).is_some_and(|group| group.durable >= it.end.0);
         let groups = status.groups.iter().flat_map(|group| &group.checkpoints).count();
         groups == checkpoints.len() && checkpoints.iter().all(held)
     })
-    .await;
+    .await
+    .unwrap();
 }
 
 /// Waits until the gauge `journal_checkpoint_<name>` of a journal has a value in this range.
 async fn wait_for_gauge(node: &Node, journal: JournalId, name: &str, expected: RangeInclusive<f64>) {
     let series = format!("journal_checkpoint_{name}{{journal=\"{journal}\"}}");
-    eventually(&format!("{series} is in {expected:?}"), TIMEOUT, async || {
+    eventually(&format!("{series} is in {expected:?}"), async || {
         metric_value(node, &series).await.is_some_and(|value| expected.contains(&value))
     })
-    .await;
+    .await
+    .unwrap();
 }
 
 #[tokio::test]
@@ -89,7 +91,8 @@ async fn every_node_gets_the_checkpoints_that_replace_trimmed_entries() {
     let size = second.state.len() as f64;
     wait_for_gauge(cluster.node(leader), journal.id(), "bytes", size..=size).await;
     wait_for_gauge(cluster.node(leader), journal.id(), "tail_bytes", 0.0..=0.2e6).await;
-    wait_for_gauge(cluster.node(leader), journal.id(), "registered_seconds", now - 1.0..=now + 60.0).await;
+    wait_for_gauge(cluster.node(leader), journal.id(), "registered_seconds", now - 1.0..=now + PATIENCE.as_secs_f64())
+        .await;
     wait_for_gauge(cluster.node(leader), journal.id(), "trim_waits", 0.0..=0.0).await;
     let third = checkpoint(&journal, "third").await;
     wait_for_start(&journal, second.position).await;
@@ -102,7 +105,7 @@ async fn every_node_gets_the_checkpoints_that_replace_trimmed_entries() {
 
     let new = cluster.node(3);
     new.start().unwrap();
-    eventually("the new node listens", TIMEOUT, async || cluster.status(3).await.is_ok()).await;
+    eventually("the new node listens", async || cluster.status(3).await.is_ok()).await.unwrap();
     let id = NodeId(cluster.status(3).await.unwrap().node_id);
     let admin = cluster.client().unwrap().admin();
     for change in [Change::AddLearner { address: new.endpoint().to_string() }, Change::Promote { node: id }] {
@@ -135,8 +138,9 @@ async fn a_new_checkpoint_makes_no_node_unready() {
     let flags = FLAGS.map(str::to_owned).to_vec();
     let cluster = Cluster::start(Options { flags, ..Options::default() }).await.unwrap();
     let journal = cluster.journal("kubernetes").await.unwrap();
-    let (began, mut unfinished) = (std::time::Instant::now(), None);
-    while began.elapsed() < Duration::from_secs(4) {
+    let until = std::time::Instant::now() + Duration::from_secs(4);
+    let mut unfinished = None;
+    while std::time::Instant::now() < until {
         unfinished = Some(journal.begin_checkpoint(unfinished, 1 << 20).await.unwrap());
         for node in cluster.nodes() {
             let why = node.ready().await.err().unwrap_or_default();

@@ -6,11 +6,9 @@ use std::time::Duration;
 use journal_client::Journal;
 use local_cluster::check::check;
 use local_cluster::check::counter::Counter;
-use local_cluster::{Cluster, Options};
+use local_cluster::{Cluster, Options, eventually};
 
-use crate::support::{eventually, give_leadership};
-
-const TIMEOUT: Duration = Duration::from_secs(60);
+use crate::support::give_leadership;
 
 #[tokio::test]
 async fn a_counter_rises_by_exactly_one_while_leaders_fail() {
@@ -20,7 +18,7 @@ async fn a_counter_rises_by_exactly_one_while_leaders_fail() {
     let counter = Counter::start(&[client(), client()], Duration::from_millis(10));
     let rises = async || {
         let before = counter.acknowledged();
-        eventually("the counter rises", TIMEOUT, async || counter.acknowledged() >= before + 20).await;
+        eventually("the counter rises", async || counter.acknowledged() >= before + 20).await.unwrap();
     };
     let leader = async || {
         cluster.wait_ready().await.unwrap();

@@ -5,12 +5,12 @@ use std::process::Command;
 use std::time::Duration;
 
 use journal_client::{AppendError, ContentHash, Entry, Journal, ReadJournal, Reason, Registered};
-use local_cluster::{Deployment, Options};
+use local_cluster::{Deployment, Options, eventually, let_pass};
 use proto::Position;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::metrics::metric_value;
-use crate::support::{append, eventually, skipped};
+use crate::support::{append, skipped};
 
 /// Size of each node's file system.
 const DISK: &str = "104m";
@@ -30,26 +30,28 @@ async fn one_full_disk_does_not_stop_appends() {
     for number in 0..200 {
         append(&journal, &format!("{number}")).await.unwrap();
     }
-    eventually("the metrics show the low disk space", Duration::from_secs(10), async || {
+    eventually("the metrics show the low disk space", async || {
         metric_value(cluster.node(full), "journal_space_level").await.is_some_and(|level| level > 0.0)
     })
-    .await;
+    .await
+    .unwrap();
 
     // Once another node is down, every commit needs the node whose disk is full. Appends must then be refused instead
     // of hanging, and a trim must still be possible.
     cluster.node(third).kill9();
-    eventually("ordinary entries are refused", Duration::from_secs(20), async || {
-        let answer = timeout(Duration::from_secs(5), append(&journal, "too much")).await;
-        matches!(answer.unwrap(), Err(AppendError::Rejected(why)) if why.reason == Reason::OutOfSpace)
+    eventually("ordinary entries are refused", async || {
+        let answer = append(&journal, "too much").await;
+        matches!(answer, Err(AppendError::Rejected(why)) if why.reason == Reason::OutOfSpace)
     })
-    .await;
+    .await
+    .unwrap();
     journal.trim(journal.check_tail().await.unwrap().tail).await.unwrap();
 
     // A node that starts without any free space exits. It uses exit code 1, which tells the service manager to restart
     // it.
     disks[third].fill_completely();
     cluster.node(third).start().unwrap();
-    let end = cluster.node(third).wait_end(Duration::from_secs(20)).await;
+    let end = cluster.node(third).wait_end().await;
     assert_eq!(end.and_then(|end| end.code()), Some(1), "{end:?}");
     disks.iter().for_each(SmallDisk::empty);
     cluster.node(third).start().unwrap();
@@ -65,23 +67,21 @@ async fn a_full_leader_steps_down_and_a_full_majority_recovers() {
 
     let leader = cluster.leader_of(journal.id()).await.unwrap();
     disks[leader].fill();
-    eventually("another node leads", Duration::from_secs(20), async || {
-        cluster.leader_of(journal.id()).await.unwrap() != leader
-    })
-    .await;
+    eventually("another node leads", async || cluster.leader_of(journal.id()).await.unwrap() != leader).await.unwrap();
     append(&journal, "at the new leader").await.unwrap();
 
     disks.iter().for_each(SmallDisk::fill);
-    eventually("appends are refused with a definite answer", Duration::from_secs(20), async || {
+    eventually("appends are refused with a definite answer", async || {
         // The leader may accept an entry before it learns that the disks are full. That entry, and all later entries of
         // the same stream, get no outcome until there is space. So each attempt uses a new client, which opens a new
         // stream.
         let short_timeout = journal_client::Settings { leader_timeout: Duration::from_secs(1), ..Default::default() };
-        let journal = cluster.client_with(short_timeout).unwrap().journal(&"small".parse().unwrap()).await.unwrap();
+        let journal = cluster.client_with(short_timeout).unwrap().journal_with_id(journal.id());
         let answer = timeout(Duration::from_secs(2), append(&journal, "too much")).await;
         matches!(answer, Ok(Err(AppendError::Rejected(_))))
     })
-    .await;
+    .await
+    .unwrap();
     // Reads, trims and linearizable tails still work.
     let tail = journal.check_tail().await.unwrap();
     assert!(tail.tail > first);
@@ -89,8 +89,7 @@ async fn a_full_leader_steps_down_and_a_full_majority_recovers() {
     assert!(cluster.nodes().iter().all(|node| node.runs()), "a full disk ended a node");
 
     disks.iter().for_each(SmallDisk::empty);
-    eventually("appends are accepted again", Duration::from_secs(30), async || append(&journal, "after").await.is_ok())
-        .await;
+    eventually("appends are accepted again", async || append(&journal, "after").await.is_ok()).await.unwrap();
 }
 
 /// Ordinary entries fill the disks. Then only a checkpoint can free space, so the checkpoint must be admitted although
@@ -121,10 +120,7 @@ async fn a_checkpoint_frees_disks_that_a_journal_filled() {
     let hash = ContentHash(1);
     let registered = Registered { position: last, end, bytes: 40 * (60 << 10), hash, registered_ms: 0, tail_bytes: 0 };
     journal.finish_checkpoint(id, registered).await.unwrap();
-    eventually("entries are accepted again", Duration::from_secs(30), async || {
-        append(&journal, "after the trim").await.is_ok()
-    })
-    .await;
+    eventually("entries are accepted again", async || append(&journal, "after the trim").await.is_ok()).await.unwrap();
     assert_eq!(journal.describe().await.unwrap().start, last, "with low space, one checkpoint must allow a trim");
 }
 
@@ -156,7 +152,7 @@ pub async fn on_small_disks(mut options: Options, entry_max: &str) -> Option<OnS
     options.flags.extend(FLAGS.map(str::to_owned));
     options.flags.push(format!("--entry-max={entry_max}"));
     let deployment = Deployment::separate(0).nodes(options).start().await.unwrap();
-    sleep(Duration::from_millis(500)).await;
+    let_pass(Duration::from_millis(500), "the nodes measure their disks, and preallocate their segments").await;
     Some(OnSmallDisks { deployment, disks, _dir: dir })
 }
 

@@ -9,21 +9,23 @@ use std::time::Duration;
 use journal_client::Change;
 use journal_server::view::View;
 use local_cluster::check::traffic::Load;
-use local_cluster::{Node, Options};
+use local_cluster::{Node, Options, Timers, eventually, let_pass};
 use proto::NodeId;
-use tokio::time::{Instant, sleep};
 
 use crate::first_session::Tool;
-use crate::support::{ClusterTest, eventually, wait_for_change};
+use crate::support::{ClusterTest, wait_for_change};
 
 const REPLACE_AFTER: Duration = Duration::from_secs(2);
-const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Three voters, and `spares` spares in the zone `z`.
 async fn begin(spares: usize, replace_after: Duration) -> ClusterTest {
     let flags = vec![format!("--replace-after={}s", replace_after.as_secs())];
     let load = Load { appenders: 2, streamers: 1, think_time: Duration::from_millis(20), ..Load::default() };
-    let test = ClusterTest::begin_with_load(Options { extra_nodes: spares, flags, ..Options::default() }, load).await;
+    let test = ClusterTest::begin_with_load(
+        Options { extra_nodes: spares, flags, timers: Timers::Production, ..Options::default() },
+        load,
+    )
+    .await;
     let admin = test.cluster.client().unwrap().admin();
     for spare in 3..3 + spares {
         let node = test.cluster.node(spare);
@@ -38,7 +40,7 @@ async fn begin(spares: usize, replace_after: Duration) -> ClusterTest {
 /// Starts a node, and returns its id.
 async fn start(test: &ClusterTest, number: usize) -> NodeId {
     test.cluster.node(number).start().unwrap();
-    eventually("the node listens", TIMEOUT, async || test.cluster.status(number).await.is_ok()).await;
+    eventually("the node listens", async || test.cluster.status(number).await.is_ok()).await.unwrap();
     id_of(test, number).await
 }
 
@@ -47,15 +49,13 @@ async fn id_of(test: &ClusterTest, number: usize) -> NodeId {
 }
 
 /// Waits until no change is in progress and the cluster is as expected.
-async fn wait_until(test: &ClusterTest, what: &str, is_expected: impl Fn(&View) -> bool) -> View {
-    let (admin, begun) = (test.cluster.client().unwrap().admin(), Instant::now());
-    loop {
-        match View::take(&admin).await {
-            Ok(view) if view.change.is_none() && is_expected(&view) => return view,
-            view => assert!(begun.elapsed() < TIMEOUT, "timed out waiting until {what}: {view:#?}"),
-        }
-        sleep(Duration::from_millis(100)).await;
-    }
+async fn wait_for_view(test: &ClusterTest, what: &str, is_expected: impl Fn(&View) -> bool) -> View {
+    let admin = test.cluster.client().unwrap().admin();
+    let has_settled = async || match View::take(&admin).await {
+        Ok(view) if view.change.is_none() && is_expected(&view) => Ok(view),
+        view => Err(format!("{view:?}")),
+    };
+    eventually(what, has_settled).await.unwrap()
 }
 
 fn has_role(view: &View, id: NodeId, role: &str) -> bool {
@@ -92,7 +92,7 @@ async fn a_spare_takes_the_vote_of_a_killed_leader() {
     let killed = test.leader().await;
     let (old, spare) = (id_of(&test, killed).await, id_of(&test, 3).await);
     test.cluster.node(killed).kill9();
-    let view = wait_until(&test, "the spare votes", |view| has_role(view, spare, "voter")).await;
+    let view = wait_for_view(&test, "the spare votes", |view| has_role(view, spare, "voter")).await;
     assert!(has_role(&view, old, "learner"), "{view:#?}");
     assert_eq!(view.node("n4").unwrap().zone, "z");
 
@@ -102,7 +102,7 @@ async fn a_spare_takes_the_vote_of_a_killed_leader() {
     test.wait_for_appends().await;
     start(&test, second).await;
     assert_eq!(start(&test, killed).await, old);
-    let view = wait_until(&test, "the old voter is back", |view| is_whole(view, 4)).await;
+    let view = wait_for_view(&test, "the old voter is back", |view| is_whole(view, 4)).await;
     assert!(steps(&view).iter().all(|step| *step == "exchange"), "{view:#?}");
 
     let step = &view.steps[0].text;
@@ -123,14 +123,14 @@ async fn a_node_is_taken_in_without_its_volume_and_again_with_it() {
     let number = test.leader().await;
     let (node, old) = (test.cluster.node(number), id_of(&test, number).await);
     let (new, volume) = unmount(&test, number).await;
-    let view = wait_until(&test, "the empty node votes", |it| has_role(it, new, "voter") && is_whole(it, 3)).await;
+    let view = wait_for_view(&test, "the empty node votes", |it| has_role(it, new, "voter") && is_whole(it, 3)).await;
     assert_eq!(steps(&view), ["admit", "exchange", "remove"]);
 
     node.kill9();
     node.wipe().unwrap();
     std::fs::rename(volume, node.dir()).unwrap();
     assert_eq!(start(&test, number).await, old);
-    let view = wait_until(&test, "the old node votes", |it| has_role(it, old, "voter") && is_whole(it, 3)).await;
+    let view = wait_for_view(&test, "the old node votes", |it| has_role(it, old, "voter") && is_whole(it, 3)).await;
     assert_eq!(steps(&view)[3..], ["admit", "exchange", "remove"]);
     test.end().await;
     test.assert_same_entries_on(number).await;
@@ -149,16 +149,16 @@ fn first_segments(node: &Node) -> BTreeSet<(PathBuf, u64)> {
 #[ignore = "takes a minute: make soak runs it"]
 async fn a_rolling_reboot_copies_no_data_anew() {
     let mut test = begin(1, REPLACE_AFTER).await;
-    wait_until(&test, "the spare has caught up", |view| is_whole(view, 4)).await;
+    wait_for_view(&test, "the spare has caught up", |view| is_whole(view, 4)).await;
     for number in 0..4 {
         let node = test.cluster.node(number);
         let before = (id_of(&test, number).await, first_segments(node));
         node.terminate();
-        node.wait_end(TIMEOUT).await.unwrap();
-        sleep(4 * REPLACE_AFTER).await;
-        wait_until(&test, "the node is a spare", |view| has_role(view, before.0, "learner")).await;
+        node.wait_end().await.unwrap();
+        let_pass(4 * REPLACE_AFTER, "the length of the reboot").await;
+        wait_for_view(&test, "the node is a spare", |view| has_role(view, before.0, "learner")).await;
         let id = start(&test, number).await;
-        let view = wait_until(&test, "the node is back", |view| is_whole(view, 4)).await;
+        let view = wait_for_view(&test, "the node is back", |view| is_whole(view, 4)).await;
         assert_eq!((id, first_segments(node)), before);
         assert!(steps(&view).iter().all(|step| *step == "exchange"), "{view:#?}");
     }
@@ -174,13 +174,14 @@ async fn an_operator_may_race_the_cluster_for_an_empty_node() {
     let mut test = begin(0, 4 * REPLACE_AFTER).await;
     let old = id_of(&test, 1).await.to_string();
     let (new, _) = unmount(&test, 1).await;
-    eventually("the empty node is admitted", TIMEOUT, async || {
+    eventually("the empty node is admitted", async || {
         test.cluster.status(1).await.is_ok_and(|status| !status.cluster_id.is_empty())
     })
-    .await;
+    .await
+    .unwrap();
     // The command is refused if the cluster is first.
     tool(&test).run(&["members", "replace", &old, &test.cluster.node(1).endpoint().to_string()], "");
-    wait_until(&test, "it votes", |view| has_role(view, new, "voter") && is_whole(view, 3)).await;
+    wait_for_view(&test, "it votes", |view| has_role(view, new, "voter") && is_whole(view, 3)).await;
     test.end().await;
     test.assert_same_entries_on(1).await;
 }
@@ -191,6 +192,6 @@ async fn no_step_is_taken_if_automatic_exchange_is_off() {
     let test = begin(1, Duration::ZERO).await;
     unmount(&test, 1).await;
     // With the default setting, the spare would get the vote after 55 s at the latest.
-    sleep(Duration::from_secs(70)).await;
-    assert_eq!(steps(&wait_until(&test, "the nodes answer", |_| true).await), [""; 0]);
+    let_pass(Duration::from_secs(70), "no step may be taken meanwhile").await;
+    assert_eq!(steps(&wait_for_view(&test, "the nodes answer", |_| true).await), [""; 0]);
 }

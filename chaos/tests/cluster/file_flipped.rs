@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use local_cluster::check::history::EntryId;
-use tokio::time::sleep;
+use local_cluster::{eventually, let_pass};
 
-use crate::support::{ClusterTest, eventually};
+use crate::support::ClusterTest;
 
 /// The first bytes of a frame header.
 const FRAME: &[u8] = b"JfRm";
@@ -81,7 +81,7 @@ async fn a_damaged_catalogue_is_repaired_before_the_node_runs() {
     let mut test = ClusterTest::begin().await;
     let damaged = test.follower().await;
     test.end().await;
-    sleep(Duration::from_millis(300)).await;
+    let_pass(Duration::from_millis(300), "the node writes its idle mark").await;
     let node = test.cluster.node(damaged);
     node.kill9();
     let file = node.dir().join("groups/0/0000000000000001.seg");
@@ -109,7 +109,7 @@ async fn a_node_without_peers_reports_its_damage_and_waits() {
     let node = test.cluster.node(damaged);
     node.start().unwrap();
     let reports = async || node.ready().await.is_err_and(|why| why.contains("damaged") && why.contains("positions"));
-    eventually("the node reports the damaged positions", Duration::from_secs(10), reports).await;
+    eventually("the node reports the damaged positions", reports).await.unwrap();
     for number in &others {
         test.cluster.node(*number).start().unwrap();
     }
@@ -119,13 +119,14 @@ async fn a_node_without_peers_reports_its_damage_and_waits() {
 /// Waits until a node has written this payload, and its idle mark after it. The idle mark is a frame of kind 8 that
 /// proves that all earlier frames were synced.
 async fn wait_for_idle_mark(dir: &Path, payload: &[u8]) {
-    eventually("the node has written its idle mark", Duration::from_secs(60), async || {
+    eventually("the node has written its idle mark", async || {
         let Some((file, at)) = find(dir, payload) else { return false };
         let bytes = std::fs::read(file).unwrap();
         let rest = &bytes[at as usize..];
         memchr::memmem::find_iter(rest, FRAME).any(|frame| rest.get(frame + 28) == Some(&8))
     })
-    .await;
+    .await
+    .unwrap();
 }
 
 /// Ends the load, kills the node once it is idle, and returns the payload that `pick` chooses.
@@ -151,7 +152,7 @@ async fn assert_repaired(test: &ClusterTest, damaged: &[usize]) {
     }
     for number in damaged {
         let node = test.cluster.node(*number);
-        eventually("the node is repaired", Duration::from_secs(30), async || node.ready().await.is_ok()).await;
+        eventually("the node is repaired", async || node.ready().await.is_ok()).await.unwrap();
         test.assert_same_entries_on(*number).await;
         let disk = test.cluster.status(*number).await.unwrap().disk.unwrap();
         assert!(disk.frames_repaired > 0, "no repair was counted");

@@ -3,12 +3,9 @@
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Output, Stdio};
-use std::time::{Duration, Instant};
 
-use local_cluster::{Cluster, Options, Ports, get, sibling_program};
+use local_cluster::{Cluster, Options, PATIENCE, Ports, eventually, get, sibling_program};
 use serde_json::Value;
-
-use crate::support::eventually;
 
 /// Runs the command-line tool `journal` against the endpoints of a cluster.
 pub struct Tool {
@@ -101,21 +98,16 @@ async fn the_commands_of_the_tool_match_their_help() {
     assert_eq!(status["nodes"].as_array().unwrap().len(), 3);
     assert_eq!(status["nodes"][0]["disk"]["path"], cluster.node(0).dir().display().to_string());
     assert!(status["journals"].as_array().unwrap().iter().any(|journal| journal["name"] == "audit"));
-    // Retry, because the machine's disk may have been slow for a moment, and `status --check` then fails for some
-    // seconds.
-    let since = Instant::now();
-    while tool.code(&["status", "--check"]) != 0 {
-        assert!(since.elapsed() < Duration::from_secs(30), "{}", tool.stdout(&["status"]));
-        std::thread::sleep(Duration::from_millis(500));
-    }
+    eventually("the status has no problem", async || tool.code(&["status", "--check"]) == 0).await.unwrap();
     tool.stdout(&["quota", "audit", "1GiB"]);
     assert!(tool.stdout(&["quota", "audit"]).contains("1.0 GiB"));
     tool.stdout(&["transfer-leader", "audit"]);
     // The new leader refuses until n2 has acknowledged an entry, and asks another node if n2 is slow to take over.
-    eventually("the tool reports that n2 leads", Duration::from_secs(30), async || {
+    eventually("the tool reports that n2 leads", async || {
         tool.run(&["transfer-leader", "audit", "--to", "n2"], "").stdout.starts_with(b"audit is led by n2 ")
     })
-    .await;
+    .await
+    .unwrap();
     assert_eq!(tool.stdout(&["transfer-leader", "audit", "--to", "n2"]), "audit is led by n2 already\n");
     let moved = tool.stdout(&["transfer-leader", "system"]);
     assert!(moved.starts_with("system is led by n") && moved.ends_with(" now\n"), "{moved}");
@@ -147,16 +139,16 @@ async fn the_commands_of_the_tool_match_their_help() {
 async fn add_and_remove_a_node(cluster: &Cluster, tool: &Tool) {
     let node = cluster.node(3);
     node.start().unwrap();
-    eventually("the node is listening", Duration::from_secs(20), async || cluster.status(3).await.is_ok()).await;
+    eventually("the node is listening", async || cluster.status(3).await.is_ok()).await.unwrap();
     tool.stdout(&["members", "add", &node.endpoint().to_string(), "--wait"]);
     tool.stdout(&["members", "promote", node.name(), "--wait"]);
     let elsewhere = format!("localhost:{}", node.endpoint().port());
     tool.stdout(&["members", "set-address", node.name(), &elsewhere]);
     let list = || tool.stdout(&["members", "list"]);
     let moved = |list: &str| list.contains(&elsewhere) && !list.contains("in progress");
-    eventually("the node has its new address", Duration::from_secs(20), async || moved(&list())).await;
+    eventually("the node has its new address", async || moved(&list())).await.unwrap();
     tool.stdout(&["members", "remove", node.name(), "--wait", "--yes"]);
-    eventually("the node is removed", Duration::from_secs(20), async || !list().contains(node.name())).await;
+    eventually("the node is removed", async || !list().contains(node.name())).await.unwrap();
 }
 
 /// When the leader dies, the outcome of the entries in flight is unknown. `--resend` sends them again, and gives each
@@ -219,7 +211,7 @@ async fn a_local_cluster_stops_on_ctrl_c_and_restarts_with_its_data() {
     let endpoints = endpoints(&ready);
     let adapter = format!("127.0.0.1:{port}");
     assert_eq!(ready["adapters"][0]["endpoint"], adapter);
-    let page = get(adapter.parse().unwrap(), "/readyz?verbose", Duration::from_secs(5)).await.unwrap();
+    let page = get(adapter.parse().unwrap(), "/readyz?verbose", PATIENCE).await.unwrap();
     assert_eq!(page.status, 200, "{}", page.body);
     let tool = Tool { endpoints: endpoints.clone() };
     tool.stdout(&["create", "kept"]);
@@ -246,18 +238,14 @@ async fn a_local_cluster_stops_on_ctrl_c_and_restarts_with_its_data() {
     assert!(launcher.wait().unwrap().success());
 }
 
-#[test]
-fn nodes_end_with_the_program_that_started_them() {
+#[tokio::test]
+async fn nodes_end_with_the_program_that_started_them() {
     let dir = tempfile::tempdir().unwrap();
     let ports = Ports::claim().unwrap();
     let (mut launcher, ready) = start(dir.path(), &["--base-port", &ports.first().to_string()]);
     signal(launcher.id(), "KILL");
     launcher.wait().unwrap();
-    let deadline = Instant::now() + Duration::from_secs(5);
-    while pids(&ready).iter().any(|pid| alive(*pid)) {
-        assert!(Instant::now() < deadline, "a node outlived the program that started it");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    eventually("all nodes have ended", async || pids(&ready).iter().all(|pid| !alive(*pid))).await.unwrap();
 }
 
 fn append_with_conditions(tool: &Tool) {

@@ -1,10 +1,8 @@
 //! A cluster with five initial members.
 
-use std::time::Duration;
+use local_cluster::{Cluster, Options, eventually};
 
-use local_cluster::{Cluster, Options};
-
-use crate::support::{append, eventually};
+use crate::support::append;
 
 #[tokio::test]
 async fn five_nodes_form_a_cluster_and_survive_two_failures() {
@@ -13,10 +11,11 @@ async fn five_nodes_form_a_cluster_and_survive_two_failures() {
     append(&journal, "with five").await.unwrap();
     let mut clusters = std::collections::BTreeSet::new();
     for number in 0..5 {
-        eventually("the node knows five members", Duration::from_secs(30), async || {
+        eventually("the node knows five members", async || {
             cluster.status(number).await.is_ok_and(|status| status.members.len() == 5)
         })
-        .await;
+        .await
+        .unwrap();
         clusters.insert(cluster.status(number).await.unwrap().cluster_id);
     }
     assert_eq!(clusters.len(), 1, "{clusters:?}");
@@ -25,8 +24,7 @@ async fn five_nodes_form_a_cluster_and_survive_two_failures() {
     for gone in [leader, (leader + 1) % 5] {
         cluster.node(gone).kill9();
     }
-    eventually("three of five nodes accept appends", Duration::from_secs(10), async || {
-        append(&journal, "with three").await.is_ok()
-    })
-    .await;
+    eventually("three of five nodes accept appends", async || append(&journal, "with three").await.is_ok())
+        .await
+        .unwrap();
 }

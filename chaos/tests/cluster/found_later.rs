@@ -1,16 +1,14 @@
 //! Damage in a running node: found by a reader or by the scrubber, and repaired while the node runs.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
-use journal_client::Journal;
-use local_cluster::Options;
+use journal_client::{Journal, ReadJournal};
 use local_cluster::check::traffic::{Load, Traffic};
+use local_cluster::{Options, eventually};
 use proto::Position;
-use tokio::time::sleep;
 
 use crate::file_flipped::{find, flip};
-use crate::support::{ClusterTest, append, eventually};
+use crate::support::{ClusterTest, append};
 
 /// Segments of 1 MiB, so that some are soon full and sealed. Also a small cache of recent entries (`--ring-size`), so
 /// that reads go to the disk.
@@ -27,13 +25,19 @@ fn small(flags: &[&str]) -> Options {
 async fn filled(options: Options) -> ClusterTest {
     let mut test = ClusterTest::begin_with(options).await;
     test.end().await;
-    let load = Load { entry_bytes: 4 << 10, ..Load::default() };
-    let more = Traffic::start(test.journal.clone(), load, 100);
-    sleep(Duration::from_secs(2)).await;
-    let history = more.stop().await;
-    let counts = history.counts();
-    assert!(counts.committed > 100, "{counts:?}, such as {:?}", history.appends.first());
+    fill(&test, 100).await;
     test
+}
+
+/// Appends some megabytes, which seal the current segment, and waits until every node has them.
+async fn fill(test: &ClusterTest, first_appender: u32) {
+    let enough = test.journal.check_tail().await.unwrap().tail.0 + 1000;
+    let more = Traffic::start(test.journal.clone(), Load { entry_bytes: 4 << 10, ..Load::default() }, first_appender);
+    for number in 0..3 {
+        let durable = async || Some(test.cluster.status(number).await.ok()?.group(test.journal.id())?.durable);
+        eventually("the node has sealed its segment", async || durable().await > Some(enough)).await.unwrap();
+    }
+    more.stop().await;
 }
 
 /// Flips one bit in an early entry on a node. The entry is in a sealed segment, and no longer in memory. Returns the
@@ -68,10 +72,9 @@ async fn damage_in_unread_entries_is_found_by_the_scrubber() {
     let test = filled(small(&["--scrub-rate=64MiB", "--scrub-interval=1s"])).await;
     let follower = test.follower().await;
     damage_early_entry(&test, follower).await;
-    eventually("the scrubber has found the damage, and it is repaired", Duration::from_secs(10), async || {
-        repaired(&test, follower).await == 1
-    })
-    .await;
+    eventually("the scrubber has found the damage, and it is repaired", async || repaired(&test, follower).await == 1)
+        .await
+        .unwrap();
     test.assert_same_entries_on(follower).await;
 }
 
@@ -83,12 +86,13 @@ async fn damage_without_peers_stops_the_journal_until_it_is_repaired() {
     let pid = node.pid();
     test.cluster.isolate(follower);
     damage_early_entry(&test, follower).await;
-    eventually("the node reports that the journal stopped, and why", Duration::from_secs(60), async || {
+    eventually("the node reports that the journal stopped, and why", async || {
         node.ready().await.is_err_and(|why| why.contains("damaged: test: stopped") && why.contains("positions"))
     })
-    .await;
+    .await
+    .unwrap();
     test.cluster.heal();
-    eventually("the journal runs again", Duration::from_secs(20), async || node.ready().await.is_ok()).await;
+    eventually("the journal runs again", async || node.ready().await.is_ok()).await.unwrap();
     assert_eq!(node.pid(), pid, "the node was restarted");
     test.assert_same_entries_on(follower).await;
 }
@@ -100,18 +104,20 @@ async fn damage_that_disappears_is_forgotten() {
     let node = test.cluster.node(follower);
     test.cluster.isolate(follower);
     let (file, at) = damage_early_entry(&test, follower).await;
-    eventually("the damage is found", Duration::from_secs(10), async || {
+    eventually("the damage is found", async || {
         test.cluster.status(follower).await.unwrap().disk.unwrap().segments_damaged == 1
     })
-    .await;
+    .await
+    .unwrap();
     flip(&file, at);
-    eventually("the damage is checked again", Duration::from_secs(30), async || {
+    eventually("the damage is checked again", async || {
         test.cluster.status(follower).await.unwrap().disk.unwrap().segments_damaged == 0
     })
-    .await;
+    .await
+    .unwrap();
     assert_eq!(repaired(&test, follower).await, 0, "nothing was repaired");
     test.cluster.heal();
-    eventually("the node is ready", Duration::from_secs(20), async || node.ready().await.is_ok()).await;
+    eventually("the node is ready", async || node.ready().await.is_ok()).await.unwrap();
     test.assert_same_entries_on(follower).await;
 }
 
@@ -129,19 +135,18 @@ async fn damage_right_below_the_trim_position_is_trimmed() {
     // before the entry's payload. That bit is in the frame's table of entries, which holds the entry's metadata.
     let text = "right below the trim position";
     let position = append(&test.journal, text).await.unwrap();
-    let more = Traffic::start(test.journal.clone(), Load { entry_bytes: 4 << 10, ..Load::default() }, 200);
-    sleep(Duration::from_secs(1)).await;
-    more.stop().await;
+    fill(&test, 200).await;
     let (file, at) = find(&node.dir(), text.as_bytes()).unwrap();
     flip(&file, at - 10);
     test.journal.trim(Position(position.0 + 1)).await.unwrap();
-    eventually("the damage is found, and trimmed", Duration::from_secs(8), async || {
+    eventually("the damage is found, and trimmed", async || {
         let page = node.page("/metrics").await.unwrap().body;
         let name = format!("journal_segment_damaged_frames_found_total{{journal=\"{}\"}} ", test.journal.id().0);
         let found = page.lines().find_map(|line| line.strip_prefix(&name)).is_some_and(|count| count != "0");
         found && test.cluster.status(follower).await.unwrap().disk.unwrap().segments_damaged == 0
     })
-    .await;
+    .await
+    .unwrap();
     append(&test.journal, "more").await.unwrap();
     assert!(node.ready().await.is_ok());
     assert_eq!(node.pid(), pid, "the node was restarted");

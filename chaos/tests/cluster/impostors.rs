@@ -4,10 +4,8 @@ use std::process::Command;
 use std::sync::Arc;
 
 use journal_client::tls::{FrontTls, Identity, TlsOptions};
-use local_cluster::{Cluster, Node, Options, TIMEOUT, run, sibling_program};
+use local_cluster::{Cluster, Node, Options, PATIENCE, eventually, run, sibling_program};
 use tokio::net::TcpListener;
-
-use crate::support::eventually;
 
 #[tokio::test]
 async fn an_adapters_certificate_neither_answers_nor_votes_for_a_node() {
@@ -41,7 +39,7 @@ async fn an_adapters_certificate_neither_answers_nor_votes_for_a_node() {
     let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(tls.server_config(&[b"h2"]).unwrap()));
     let listener = TcpListener::bind(third.endpoint()).await.unwrap();
     for _ in 0..5 {
-        let (stream, _) = tokio::time::timeout(TIMEOUT, listener.accept()).await.unwrap().unwrap();
+        let (stream, _) = tokio::time::timeout(PATIENCE, listener.accept()).await.unwrap().unwrap();
         assert!(acceptor.accept(stream).await.is_err(), "a node has taken an adapter for a node");
     }
     drop(listener);
@@ -54,9 +52,9 @@ async fn an_adapters_certificate_neither_answers_nor_votes_for_a_node() {
         assert!(!has("not-for-adapters", third.dir()), "the false voter has received the entry");
         has("TLS connection refused: received fatal alert", third.log())
     };
-    eventually("the nodes refuse the false voter", TIMEOUT, is_refused).await;
+    eventually("the nodes refuse the false voter", is_refused).await.unwrap();
     let why = "`journal:adapter:a` is refused, because the other end must be a node";
     let says_why = async || journal("status").unwrap_or_else(|printed| printed).contains(why);
-    eventually("the tool refuses it, too", TIMEOUT, says_why).await;
+    eventually("the tool refuses it, too", says_why).await.unwrap();
     assert!(!has("not-for-adapters", third.dir()) && has("not-for-adapters", cluster.node(0).dir()));
 }

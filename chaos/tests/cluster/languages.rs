@@ -1,16 +1,11 @@
 //! The examples of USING-THE-JOURNAL.md, as the page shows them, and what grpc-go sees of a journal.
 
 use std::process::Command;
-use std::time::Duration;
 
 use journal_client::{Entry, Journal, ReadJournal};
 use local_cluster::installed::DocPage;
-use local_cluster::{Cluster, Deployment, Options, peer, repository, run, sibling_program};
+use local_cluster::{Cluster, Deployment, Options, eventually, peer, repository, run, sibling_program};
 use serde_json::Value;
-
-use crate::support::eventually;
-
-const TIMEOUT: Duration = Duration::from_secs(120);
 
 fn page() -> DocPage {
     DocPage::read("USING-THE-JOURNAL.md")
@@ -64,7 +59,7 @@ async fn the_python_example_gives_out_each_ticket_once() {
         deployment.spawn(python).unwrap()
     };
     let programs: Vec<_> = (0..PROGRAMS).map(start).collect();
-    eventually("tickets are taken", TIMEOUT, async || journal.check_tail().await.is_ok_and(|it| it.tail.0 > 6)).await;
+    eventually("tickets are taken", async || journal.check_tail().await.is_ok_and(|it| it.tail.0 > 6)).await.unwrap();
     cluster.node(cluster.leader_of(journal.id()).await.unwrap()).kill9();
     let mut tickets = Vec::new();
     for program in programs {
@@ -77,9 +72,7 @@ async fn the_python_example_gives_out_each_ticket_once() {
 #[tokio::test]
 async fn go_sees_refusals_health_and_reflection() {
     let Some(programs) = peer("journal") else { return };
-    // Both programs are told which node leads, so a busy machine must cause no election.
-    let flags = ["--election-min=2s", "--election-max=4s"].map(String::from).into();
-    let cluster = Cluster::start(Options { flags, ..Options::default() }).await.unwrap();
+    let cluster = Cluster::start(Options::default()).await.unwrap();
     let (greetings, large) = (cluster.journal("greetings").await.unwrap(), cluster.journal("large").await.unwrap());
     let first = greetings.append(Entry::new("first")).await.unwrap();
     large.append(Entry::new("trimmed")).await.unwrap();
@@ -87,7 +80,7 @@ async fn go_sees_refusals_health_and_reflection() {
     for number in 0..3 {
         let has_trimmed =
             async || cluster.status(number).await.unwrap().group(large.id()).is_some_and(|it| it.start == start.0);
-        eventually("every node has trimmed", TIMEOUT, has_trimmed).await;
+        eventually("every node has trimmed", has_trimmed).await.unwrap();
     }
     cluster.wait_ready().await.unwrap();
     let follower_and_leader = async |id| {

@@ -11,16 +11,16 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use journal_client::{ReadJournal, Settings};
-use local_cluster::{Cluster, Deployment, Options, Setup, TIMEOUT, get, run};
+use local_cluster::{Cluster, Deployment, Options, PATIENCE, Setup, eventually, get, let_pass, run};
 use proto::Position;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
 
-use crate::support::{append, eventually, skipped};
+use crate::support::{append, skipped};
 
 /// Widths of the screens in CSS pixels.
 const DESKTOP: u32 = 1000;
@@ -39,14 +39,15 @@ const ADAPTERS: [&str; 3] = ["adapter-1", "adapter-2", "adapter-3"];
 #[tokio::test]
 async fn the_page_of_a_node_shows_a_lost_node_also_on_a_phone() {
     let Some(program) = find_browser() else { return skipped("the page of a node: there is no browser") };
-    // Other tests share the disk, and the page must not report it as degraded.
-    let (flags, extra_clients) = (vec!["--disk-slow=10m".to_owned()], ADAPTERS.map(str::to_owned).to_vec());
-    let options = Options { tls: true, extra_clients, flags, ..Options::default() };
+    let extra_clients = ADAPTERS.map(str::to_owned).to_vec();
+    let options = Options { tls: true, extra_clients, ..Options::default() };
     let cluster = Cluster::start(options).await.unwrap();
     let _load = load(&cluster).await;
     let address = cluster.node(0).metrics_endpoint();
     let samples = if std::env::var_os("SCREENSHOTS").is_some() { 60 } else { 2 };
-    eventually("the nodes have a history", Duration::from_secs(600), async || history(address).await >= samples).await;
+    for sample in 1..=samples {
+        eventually("the history grows", async || history(address).await >= sample).await.unwrap();
+    }
 
     let mut browser = Browser::start(&program).await;
     browser.open(address, DESKTOP).await;
@@ -69,14 +70,13 @@ async fn the_page_of_a_node_shows_a_lost_node_also_on_a_phone() {
 
     cluster.node(1).kill9();
     browser.wait_for_texts(&[STOPPED]).await;
-    assert_eq!(browser.evaluate(LEADERS_AND_LAGS).await, json!(["none unknown", "none unknown"]));
+    browser.wait_for_no_leaders().await;
     browser.take_screenshot("page-stopped.png").await;
 }
 
 #[tokio::test]
 async fn separate_adapters_show_the_whole_system_in_three_states() {
-    let nodes = Options { flags: vec!["--disk-slow=10m".to_owned()], ..Options::default() };
-    show_three_states(Deployment::separate(2).nodes(nodes), "separate").await;
+    show_three_states(Deployment::separate(2), "separate").await;
 }
 
 #[tokio::test]
@@ -116,17 +116,11 @@ async fn show_three_states(setup: Setup, shape: &str) {
         browser.take_screenshot(&format!("{shape}-{state}.png")).await;
         let (checked, printed) = printed_once(status(&["--check"]), |it| it.starts_with(sentence)).await;
         assert_eq!(checked, sentence == WELL, "{printed}");
-        browser.evaluate(LEADERS_AND_LAGS).await
     };
 
-    // Other tests share the disk, and a member has no setting that keeps it from reporting a slow one. So only separate
-    // nodes must get the first sentence.
-    let is_well = |it: &str| it.lines().skip(1).all(|it| !it.starts_with("! ") || it.starts_with("! disk-slow"));
-    let (_, printed) = printed_once(status(&[]), |it| is_well(it) && it.contains("last archived entry")).await;
+    let (_, printed) = printed_once(status(&[]), |it| it.starts_with(WELL) && it.contains("last archived entry")).await;
     assert!(printed.contains("LARGEST KINDS") && printed.contains("\npods "), "{printed}");
-    if deployment.has_nodes() || std::env::var_os("SCREENSHOTS").is_some() {
-        shows("well", DESKTOP, WELL, &[last.name(), "events", "The last archived entry is"]).await;
-    }
+    shows("well", DESKTOP, WELL, &[last.name(), "events", "The last archived entry is"]).await;
     let page = first.page("/status.json").await.unwrap().body;
     assert!(page.contains("events") && !page.contains("/registry") && !page.contains("payroll"), "{page}");
 
@@ -153,8 +147,8 @@ async fn show_three_states(setup: Setup, shape: &str) {
     } else {
         deployment[1].kill9();
     }
-    let journals = shows("stopped", DESKTOP, STOPPED, &["lost-majority.md", "may be stale"]).await;
-    assert_eq!(journals, json!(["none unknown", "none unknown"]));
+    shows("stopped", DESKTOP, STOPPED, &["lost-majority.md", "may be stale"]).await;
+    browser.wait_for_no_leaders().await;
     printed_once(deployment.tool("journal", &["status"]), |it| it.starts_with(STOPPED)).await;
 
     first.kill9();
@@ -164,17 +158,13 @@ async fn show_three_states(setup: Setup, shape: &str) {
 
 /// Repeats a command until it prints what is expected. Returns whether it succeeded then, and what it printed.
 async fn printed_once(mut command: std::process::Command, is_expected: impl Fn(&str) -> bool) -> (bool, String) {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
+    let prints = async || {
         let ran = run(&mut command);
-        let (Ok(printed) | Err(printed)) = &ran;
-        if is_expected(printed) {
-            println!("{printed}");
-            return (ran.is_ok(), printed.clone());
-        }
-        assert!(Instant::now() < deadline, "{printed}");
-        sleep(Duration::from_millis(500)).await;
-    }
+        let has_succeeded = ran.is_ok();
+        let (Ok(printed) | Err(printed)) = ran;
+        if is_expected(&printed) { Ok((has_succeeded, printed)) } else { Err(printed) }
+    };
+    eventually("the command prints what is expected", prints).await.unwrap()
 }
 
 fn find_browser() -> Option<String> {
@@ -197,7 +187,7 @@ async fn load(cluster: &Cluster) -> JoinSet<()> {
         let entry = "x".repeat(1000);
         loop {
             let _ = append(&journal, &entry).await;
-            sleep(Duration::from_millis(10)).await;
+            let_pass(Duration::from_millis(10), "the pace of the load").await;
         }
     });
     load
@@ -205,7 +195,7 @@ async fn load(cluster: &Cluster) -> JoinSet<()> {
 
 /// The number of samples in the shortest of the per-node charts on the page.
 async fn history(address: SocketAddr) -> u64 {
-    let Ok(page) = get(address, "/status.json", Duration::from_secs(5)).await else { return 0 };
+    let Ok(page) = get(address, "/status.json", PATIENCE).await else { return 0 };
     let view: Value = serde_json::from_str(&page.body).unwrap_or_default();
     let nodes = view["history"].as_object().into_iter().flat_map(|nodes| nodes.values());
     nodes.map(|node| node["sync_p99_us"].as_array().map_or(0, Vec::len) as u64).min().unwrap_or(0)
@@ -255,7 +245,7 @@ impl Browser {
         self.requests.write_all(format!("{request}\0").as_bytes()).await.unwrap();
         loop {
             let mut message = Vec::new();
-            let read = timeout(Duration::from_secs(60), self.messages.read_until(0, &mut message)).await;
+            let read = timeout(PATIENCE, self.messages.read_until(0, &mut message)).await;
             read.unwrap_or_else(|_| panic!("the browser does not answer {method}")).unwrap();
             assert_eq!(message.pop(), Some(0), "the browser ended");
             let mut message: Value = serde_json::from_slice(&message).unwrap();
@@ -280,14 +270,18 @@ impl Browser {
 
     /// Waits until the page shows all these texts.
     async fn wait_for_texts(&mut self, texts: &[&str]) {
-        let deadline = Instant::now() + Duration::from_secs(60);
-        loop {
+        let shows_all = async || {
             let page = self.evaluate("document.body.innerText").await;
-            let page = page.as_str().unwrap_or_default();
-            let Some(missing) = texts.iter().find(|text| !page.contains(**text)) else { return };
-            assert!(Instant::now() < deadline, "`{missing}` is not on the page:\n{page}");
-            sleep(Duration::from_millis(100)).await;
-        }
+            let page = page.as_str().unwrap_or_default().to_owned();
+            if texts.iter().all(|text| page.contains(text)) { Ok(()) } else { Err(page) }
+        };
+        eventually(&format!("the page shows {texts:?}"), shows_all).await.unwrap();
+    }
+
+    /// Waits until the page shows neither a leader nor a lag for its two journals.
+    async fn wait_for_no_leaders(&mut self) {
+        let shows_none = async || self.evaluate(LEADERS_AND_LAGS).await == json!(["none unknown", "none unknown"]);
+        eventually("the page shows no leader", shows_none).await.unwrap();
     }
 
     /// The texts of all elements that extend beyond the right edge of the screen.

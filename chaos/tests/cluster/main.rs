@@ -1,11 +1,13 @@
 //! Clusters of real processes under load, with every kind of fault that a machine can have. Afterwards each
 //! test checks that all clients got correct answers.
 //!
-//! Each file tests one topic, and all files are compiled into one test binary. A test that measures times must be
-//! listed in `.config/nextest.toml`, so that `make test-all` runs no other test beside it.
+//! Each file tests one topic, and all files are compiled into one test binary. `.config/nextest.toml` lists the tests
+//! that need the machine for themselves.
 
 // `unwrap` is the clearest way for a test to fail.
 #![allow(clippy::unwrap_used)]
+// These tests run in real time, so they wait for conditions and assert no times. See clippy.toml.
+#![warn(clippy::disallowed_methods)]
 
 mod alerts;
 mod alone;
@@ -26,7 +28,6 @@ mod found_later;
 mod impostors;
 mod languages;
 mod leader_cut_off;
-mod leader_killed;
 mod live_page;
 mod many_journals;
 mod membership;

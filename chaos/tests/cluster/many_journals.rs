@@ -1,12 +1,10 @@
 //! A cluster with the maximum number of journals that docs/OPERATIONS.md states.
 
-use std::time::Duration;
-
 use futures::future::join_all;
 use journal_client::RemoteJournal;
-use local_cluster::{Cluster, Options};
+use local_cluster::{Cluster, Options, eventually};
 
-use crate::support::{append, eventually};
+use crate::support::append;
 
 const JOURNALS: usize = 100;
 /// Number of journals that are created concurrently.
@@ -14,7 +12,7 @@ const AT_ONCE: usize = 10;
 
 async fn takes_entries(journal: &RemoteJournal) {
     let what = format!("journal {} takes entries", journal.id());
-    eventually(&what, Duration::from_secs(30), async || append(journal, "entry").await.is_ok()).await;
+    eventually(&what, async || append(journal, "entry").await.is_ok()).await.unwrap();
 }
 
 #[tokio::test]

@@ -1,14 +1,12 @@
 //! The metrics of a node under load.
 
-use std::time::Duration;
-
 use journal_client::metrics::CLIENT;
 use journal_server::process::metrics::NODE;
 use journal_service::metrics::PROCESS;
-use local_cluster::Node;
+use local_cluster::{Node, eventually};
 use proto::metric::Metric;
 
-use crate::support::{ClusterTest, eventually};
+use crate::support::ClusterTest;
 
 /// The operator documentation promises several kinds of metrics. This list has one example of each kind.
 const KINDS: [&str; 14] = [
@@ -50,18 +48,18 @@ async fn all_metrics_are_exported_and_declared() {
     };
     for name in KINDS {
         let may_be_zero = name.contains("lag") || name.contains("repaired");
-        eventually(name, Duration::from_secs(10), async || {
-            value(&page(&test).await, name).is_some_and(|value| value > 0.0 || may_be_zero)
-        })
-        .await;
+        eventually(name, async || value(&page(&test).await, name).is_some_and(|value| value > 0.0 || may_be_zero))
+            .await
+            .unwrap();
     }
     let follower = test.cluster.node(test.follower().await);
     let lag = format!("journal_peer_lag_positions{{{journal},peer=\"{}\"}}", follower.name());
     follower.pause();
-    eventually("the metrics show the lag of a paused follower", Duration::from_secs(10), async || {
+    eventually("the metrics show the lag of a paused follower", async || {
         metric_value(test.cluster.node(leader), &lag).await.is_some_and(|lag| lag > 100.0)
     })
-    .await;
+    .await
+    .unwrap();
     follower.resume();
     test.end().await;
 

@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use journal_client::Change;
 use local_cluster::proxy::Proxy;
-use local_cluster::{Cluster, Options};
+use local_cluster::{Cluster, Options, Timers, eventually, let_pass};
 use proto::{JournalId, NodeId};
 
-use crate::support::{append, eventually, give_leadership, start_with_proxies, wait_for_change};
+use crate::support::{append, give_leadership, start_with_proxies, wait_for_change};
 
 #[tokio::test]
 async fn the_leader_uses_the_new_address_of_a_follower() {
-    let (cluster, journal, leader) = start_with_proxies("moving").await;
+    let (cluster, journal, leader) = start_with_proxies("moving", Timers::Calm).await;
     let (moved, node) = cluster.others(leader).next().unwrap();
     let group = async || {
         let status = cluster.status(moved).await.unwrap();
@@ -29,7 +29,7 @@ async fn the_leader_uses_the_new_address_of_a_follower() {
     cluster.isolate(moved);
 
     let last = append(&journal, "after").await.unwrap();
-    eventually("the follower gets the entry", Duration::from_secs(10), async || group().await.tail > last.0).await;
+    eventually("the follower gets the entry", async || group().await.tail > last.0).await.unwrap();
     assert_eq!(group().await.term, term, "there was an election");
 }
 
@@ -57,8 +57,7 @@ async fn a_wrong_address_is_refused_or_can_be_corrected() {
     append(&journal, "nothing has changed").await.unwrap();
 
     set(LOCAL).await.unwrap();
-    // The change either stays pending or takes the journal's majority, depending on which leader is first.
-    tokio::time::sleep(Duration::from_secs(3)).await;
+    let_pass(Duration::from_secs(3), "the change stays pending, or takes the journal's majority").await;
     wait_for_change(&admin, &set(&address(0)).await.unwrap()).await;
-    eventually("appends work", Duration::from_secs(60), async || append(&journal, "after").await.is_ok()).await;
+    eventually("appends work", async || append(&journal, "after").await.is_ok()).await.unwrap();
 }

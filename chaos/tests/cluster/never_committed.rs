@@ -5,19 +5,16 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use journal_client::{Entry, Journal};
-use local_cluster::Options;
 use local_cluster::check::history::EntryId;
-use tokio::time::sleep;
+use local_cluster::{Options, eventually, let_pass};
 
 use crate::file_flipped::{find, flip};
-use crate::support::{ClusterTest, eventually};
+use crate::support::ClusterTest;
 
 /// Isolates the leader, and sends it `count` entries that it cannot replicate. The other nodes continue in a later
 /// term, and the old leader is killed. Returns the test, the old leader's number, and the file and offset of each
 /// unreplicated entry, in order.
-async fn cut_off(mut options: Options, count: u64, entry_bytes: usize) -> (ClusterTest, usize, Vec<(PathBuf, u64)>) {
-    // The client leaves the old leader as soon as it is replaced, and must have sent all entries by then.
-    options.flags.extend(["--election-min=1s", "--election-max=2s"].map(str::to_owned));
+async fn cut_off(options: Options, count: u64, entry_bytes: usize) -> (ClusterTest, usize, Vec<(PathBuf, u64)>) {
     let mut test = ClusterTest::begin_with(Options { links: true, ..options }).await;
     let old = test.leader().await;
     // Open the append stream before the isolation, so that it is connected to the old leader. That leader keeps
@@ -28,8 +25,7 @@ async fn cut_off(mut options: Options, count: u64, entry_bytes: usize) -> (Clust
     join_all(stream.append(payloads.iter().cloned().map(Entry::new).collect()).await).await;
     test.end().await;
     assert_ne!(test.leader().await, old);
-    // Wait until the node has written its idle mark, the frame that proves that all earlier frames were synced.
-    sleep(Duration::from_millis(300)).await;
+    let_pass(Duration::from_millis(300), "the node writes its idle mark").await;
     let node = test.cluster.node(old);
     node.kill9();
     // Find the entries in the old leader's files. None of them was committed: `test.end()` above fails if the journal
@@ -47,7 +43,7 @@ async fn damage_and_expect_cut(test: ClusterTest, old: usize, (file, at): &(Path
     test.cluster.heal();
     let node = test.cluster.node(old);
     node.start().unwrap();
-    eventually("the node is ready again", Duration::from_secs(60), async || node.ready().await.is_ok()).await;
+    eventually("the node is ready again", async || node.ready().await.is_ok()).await.unwrap();
     test.assert_same_entries_on(old).await;
     let log = std::fs::read_to_string(node.log()).unwrap();
     assert!(log.contains("truncated damaged entries that were never committed"), "nothing was cut");

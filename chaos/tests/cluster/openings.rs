@@ -1,11 +1,10 @@
 //! Journals that cannot be opened, and journals that were deleted.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
-use tokio::time::sleep;
+use local_cluster::eventually;
 
-use crate::support::{ClusterTest, append, eventually};
+use crate::support::{ClusterTest, append};
 
 /// The test overwrites the header of the journal's first segment with zeros. Once the header is restored, the node must
 /// open the journal without a restart.
@@ -24,13 +23,14 @@ async fn opening_a_journal_is_retried() {
     };
     write(&[0; 8192]);
     node.start().unwrap();
-    eventually("the node reports what it cannot open", Duration::from_secs(10), async || {
+    eventually("the node reports what it cannot open", async || {
         node.ready().await.is_err_and(|why| why.contains("its header cannot be read"))
     })
-    .await;
+    .await
+    .unwrap();
     let pid = node.pid();
     write(&header);
-    eventually("the journal is open", Duration::from_secs(20), async || node.ready().await.is_ok()).await;
+    eventually("the journal is open", async || node.ready().await.is_ok()).await.unwrap();
     assert_eq!(node.pid(), pid, "the node was restarted");
     test.assert_same_entries_on(number).await;
 }
@@ -42,12 +42,13 @@ async fn files_of_deleted_journals_are_removed_at_startup() {
     let mut test = ClusterTest::begin().await;
     let number = test.follower().await;
     let doomed = test.cluster.journal("doomed").await.unwrap();
-    append(&doomed, "something").await.unwrap();
+    let position = append(&doomed, "something").await.unwrap();
     let node = test.cluster.node(number);
     let dir = |id: String| -> PathBuf { node.dir().join("groups").join(id) };
     let doomed_dir = dir(doomed.id().to_string());
-    eventually("the node has the journal", Duration::from_secs(10), async || doomed_dir.is_dir()).await;
-    sleep(Duration::from_millis(300)).await;
+    let durable = async || Some(test.cluster.status(number).await.ok()?.group(doomed.id())?.durable);
+    eventually("the node has the journal", async || durable().await > Some(position.0)).await.unwrap();
+    assert!(doomed_dir.is_dir());
     node.kill9();
     test.cluster.client().unwrap().admin().delete(&"doomed".parse().unwrap()).await.unwrap();
     // An interrupted removal leaves the directory of a journal that is no longer in the node's list of journals (in the
@@ -58,15 +59,12 @@ async fn files_of_deleted_journals_are_removed_at_startup() {
     let segment = dir(test.journal.id().to_string()).join("0000000000000001.seg");
     std::fs::copy(segment, forgotten.join("0000000000000001.seg")).unwrap();
     node.start().unwrap();
-    eventually("both directories are gone", Duration::from_secs(15), async || {
-        !doomed_dir.exists() && !forgotten.exists()
-    })
-    .await;
-    eventually("the node is ready", Duration::from_secs(10), async || node.ready().await.is_ok()).await;
+    eventually("both directories are gone", async || !doomed_dir.exists() && !forgotten.exists()).await.unwrap();
+    eventually("the node is ready", async || node.ready().await.is_ok()).await.unwrap();
     // After the removal of both directories, the node must still be able to start.
     node.kill9();
     node.start().unwrap();
-    eventually("the node is ready again", Duration::from_secs(10), async || node.ready().await.is_ok()).await;
+    eventually("the node is ready again", async || node.ready().await.is_ok()).await.unwrap();
     test.end().await;
     test.assert_same_entries_on(number).await;
 }

@@ -5,34 +5,37 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use journal_client::{Entry, Journal, ReadJournal};
+use local_cluster::{Timers, eventually};
 use proto::JournalId;
 
-use crate::support::{eventually, give_leadership, start_with_proxies};
+use crate::support::{give_leadership, start_with_proxies};
 
 #[tokio::test]
 async fn a_follower_without_leader_contact_is_not_ready() {
-    let (cluster, _, leader) = start_with_proxies("quiet").await;
+    let (cluster, _, leader) = start_with_proxies("quiet", Timers::Production).await;
     let (number, follower) = cluster.others(leader).next().unwrap();
     cluster.isolate(number);
-    eventually("the follower reports the reason", Duration::from_secs(10), async || {
+    eventually("the follower reports the reason", async || {
         follower.ready().await.is_err_and(|why| why.contains("quiet: its leader has not contacted this node for"))
     })
-    .await;
+    .await
+    .unwrap();
     cluster.heal();
-    eventually("the follower is ready again", Duration::from_secs(10), async || follower.ready().await.is_ok()).await;
+    eventually("the follower is ready again", async || follower.ready().await.is_ok()).await.unwrap();
 }
 
 #[tokio::test]
 async fn one_broken_link_between_two_leaders_leaves_all_nodes_ready() {
-    let (cluster, journal, _) = start_with_proxies("linked").await;
+    let (cluster, journal, _) = start_with_proxies("linked", Timers::Production).await;
     give_leadership(&cluster, JournalId::SYSTEM, 0).await;
     give_leadership(&cluster, journal.id(), 1).await;
     cluster.link(0, 1).hold();
     cluster.link(1, 0).hold();
-    eventually("the third node leads both journals", Duration::from_secs(60), async || {
+    eventually("the third node leads both journals", async || {
         cluster.status(2).await.is_ok_and(|status| status.groups.iter().all(|group| group.leads()))
     })
-    .await;
+    .await
+    .unwrap();
     cluster.wait_ready().await.unwrap();
 }
 
@@ -43,7 +46,7 @@ const MISSED_BYTES: usize = 16 << 20;
 
 #[tokio::test]
 async fn a_restarted_node_is_ready_once_it_has_caught_up() {
-    let (cluster, journal, leader) = start_with_proxies("busy").await;
+    let (cluster, journal, leader) = start_with_proxies("busy", Timers::Calm).await;
     let (offline, node) = cluster.others(leader).next().unwrap();
     node.kill9();
     let payload = Bytes::from(vec![7; 64 << 10]);
@@ -56,7 +59,7 @@ async fn a_restarted_node_is_ready_once_it_has_caught_up() {
     }
 
     node.start().unwrap();
-    eventually("the node is ready", Duration::from_secs(60), async || node.ready().await.is_ok()).await;
+    eventually("the node is ready", async || node.ready().await.is_ok()).await.unwrap();
     let held = cluster.status(offline).await.unwrap().group(journal.id()).unwrap().tail;
     assert!(held >= tail.0, "the node is ready, but has only entries below {held} of {tail}");
 }

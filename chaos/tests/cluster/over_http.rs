@@ -1,11 +1,10 @@
 //! Journals over HTTP, with curl: the answers in the table of USING-THE-JOURNAL.md, and who gets none of them.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use journal_client::{Journal, ReadJournal, TrimPolicy};
 use local_cluster::check::traffic::read_all;
-use local_cluster::{CertificateFiles, Cluster, Deployment, Options, certificate_files, run};
+use local_cluster::{CertificateFiles, Cluster, Deployment, Options, Timers, certificate_files, eventually, run};
 use proto::Position;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -13,8 +12,6 @@ use tokio::net::TcpStream;
 
 use crate::checkpoints::checkpoint;
 use crate::support::start_with_proxies;
-
-const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug)]
 struct Answer {
@@ -52,15 +49,11 @@ async fn curl(arguments: String) -> Answer {
 
 /// Repeats a request until it has this status, because an election may come between.
 async fn curl_until(status: u16, arguments: String) -> Answer {
-    let deadline = tokio::time::Instant::now() + TIMEOUT;
-    loop {
+    let has_status = async || {
         let answer = curl(arguments.clone()).await;
-        if answer.status == status {
-            return answer;
-        }
-        assert!(tokio::time::Instant::now() < deadline, "expected {status} for {arguments}: {answer:?}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+        if answer.status == status { Ok(answer) } else { Err(answer) }
+    };
+    eventually(&format!("status {status} for {arguments}"), has_status).await.unwrap()
 }
 
 fn tls(CertificateFiles { ca, cert, key }: CertificateFiles) -> String {
@@ -154,32 +147,20 @@ async fn each_request_gets_the_answer_of_the_table() {
 
 #[tokio::test]
 async fn a_leader_that_is_cut_off_keeps_the_three_outcomes_apart() {
-    let (cluster, journal, _) = start_with_proxies("audit").await;
+    let (cluster, journal, leader) = start_with_proxies("audit", Timers::Calm).await;
     let url = |number: usize| format!("http://{}/journals/audit", cluster.node(number).endpoint());
-    // On a busy machine, the leader may notice its isolation before the entry arrives. That attempt is rejected.
-    let mut attempt = 0;
-    let (leader, at, follower) = loop {
-        attempt += 1;
-        assert!(attempt < 10, "no outcome was unknown");
-        let read = curl_until(200, format!("-L {}", url(0))).await;
-        let at = read.lines.last().unwrap()["to"].as_u64().unwrap();
-        let leader = cluster.leader_of(journal.id()).await.unwrap();
-        let mut follower = tokio::process::Command::new("curl");
-        follower.args(["-sN", &format!("{}?follow", url(leader))]).stdout(std::process::Stdio::piped());
-        let mut follower = follower.kill_on_drop(true).spawn().unwrap();
-        follower.stdout.as_mut().unwrap().read_u8().await.unwrap();
+    let read = curl_until(200, url(leader)).await;
+    let at = read.lines.last().unwrap()["to"].as_u64().unwrap();
+    let mut follower = tokio::process::Command::new("curl");
+    follower.args(["-sN", &format!("{}?follow", url(leader))]).stdout(std::process::Stdio::piped());
+    let mut follower = follower.kill_on_drop(true).spawn().unwrap();
+    follower.stdout.as_mut().unwrap().read_u8().await.unwrap();
 
-        cluster.isolate(leader);
-        let request =
-            format!("POST /journals/audit?at={at} HTTP/1.0\r\nHost: localhost\r\nContent-Length: 4\r\n\r\nonce");
-        let answer = exchange(cluster.node(leader).endpoint(), request.as_bytes(), false).await;
-        if answer.starts_with("HTTP/1.0 504") {
-            assert!(answer.contains(r#"{"outcome":"unknown","reason":"#), "{answer}");
-            break (leader, at, follower);
-        }
-        assert!(answer.contains(r#"{"outcome":"rejected","#), "{answer}");
-        cluster.heal();
-    };
+    // The entry arrives before the leader notices its isolation.
+    cluster.isolate(leader);
+    let request = format!("POST /journals/audit?at={at} HTTP/1.0\r\nHost: localhost\r\nContent-Length: 4\r\n\r\nonce");
+    let answer = exchange(cluster.node(leader).endpoint(), request.as_bytes(), false).await;
+    assert!(answer.starts_with("HTTP/1.0 504") && answer.contains(r#"{"outcome":"unknown","reason":"#), "{answer}");
     assert_eq!(curl_until(503, format!("-d no {}", url(leader))).await.lines[0]["outcome"], "rejected");
     assert_eq!(curl(url(leader)).await.status, 503, "a read must not be stale");
     let followed = follower.wait_with_output().await.unwrap();

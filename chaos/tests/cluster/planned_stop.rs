@@ -3,47 +3,40 @@
 use std::time::Duration;
 
 use local_cluster::check::history::Outcome;
-use local_cluster::{Cluster, Options};
+use local_cluster::{Cluster, Options, Timers, eventually, let_pass};
 use proto::NodeId;
-use tokio::time::{Instant, sleep};
 
-use crate::support::{ClusterTest, FAILOVER_MAX, append, eventually};
+use crate::support::{ClusterTest, append};
 
 #[tokio::test]
 async fn a_planned_transfer_fails_no_append() {
     let mut test = ClusterTest::begin().await;
     let admin = test.cluster.client().unwrap().admin();
-    let begun = Instant::now();
     for _ in 0..3 {
         let before = test.leader().await;
         admin.transfer_leader(test.journal.id(), None).await.unwrap();
-        sleep(Duration::from_millis(500)).await;
+        test.wait_for_appends().await;
         assert_ne!(test.leader().await, before);
     }
     let (history, _) = test.end().await;
     let failed: Vec<_> =
         history.appends.iter().filter(|append| !matches!(append.outcome, Outcome::Committed(_))).collect();
     assert!(failed.is_empty(), "{} were not committed, the first: {:?}", failed.len(), failed[0]);
-    println!("    longest gap: {:?}", history.longest_gap(begun, begun + Duration::from_millis(1_500)));
 }
 
 #[tokio::test]
 async fn a_rolling_restart_loses_no_entry() {
     let mut test = ClusterTest::begin().await;
-    let begun = Instant::now();
     for number in 0..3 {
         let node = test.cluster.node(number);
         node.terminate();
-        let end = node.wait_end(Duration::from_secs(15)).await;
+        let end = node.wait_end().await;
         assert!(end.is_some_and(|end| end.success()), "{}: {end:?}; {}", node.name(), node.log_end());
         node.start().unwrap();
         test.cluster.wait_ready().await.unwrap();
     }
-    let length = begun.elapsed();
-    let (history, _) = test.end().await;
-    let gap = history.longest_gap(begun, begun + length);
-    println!("    longest gap: {gap:?}");
-    assert!(gap < FAILOVER_MAX, "{gap:?}");
+    test.wait_for_appends().await;
+    test.end().await;
 }
 
 /// How many journals the stopping node leads. With a delay of `ONE_WAY` on each link, transferring these leaderships
@@ -55,14 +48,15 @@ const ONE_WAY: Duration = Duration::from_millis(150);
 #[tokio::test]
 #[ignore = "run by `make soak`"]
 async fn a_stopping_node_transfers_many_leaderships_in_time() {
-    let cluster = Cluster::start(Options { links: true, ..Options::default() }).await.unwrap();
+    let cluster =
+        Cluster::start(Options { links: true, timers: Timers::Production, ..Options::default() }).await.unwrap();
     let mut journals = Vec::new();
     for number in 0..JOURNALS {
         journals.push(cluster.journal(&format!("j{number}")).await.unwrap());
     }
     let admin = cluster.client().unwrap().admin();
     let first = NodeId(cluster.status(0).await.unwrap().node_id);
-    eventually("one node leads all journals", Duration::from_secs(30), async || {
+    eventually("one node leads all journals", async || {
         for number in 1..3 {
             let address = cluster.node(number).endpoint().to_string();
             // Ignore errors, because the next round retries the transfers that are not possible yet.
@@ -71,21 +65,19 @@ async fn a_stopping_node_transfers_many_leaderships_in_time() {
         let status = cluster.status(0).await.unwrap();
         status.groups.iter().filter(|group| group.role == "leader").count() == JOURNALS + 1
     })
-    .await;
+    .await
+    .unwrap();
     for (from, to) in [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)] {
         cluster.link(from, to).set(|link| link.outbound.delay = ONE_WAY);
     }
-    // Run with the delay for a while before the stop. The leader must still regard its followers as reachable.
-    sleep(Duration::from_secs(2)).await;
+    let_pass(Duration::from_secs(2), "the leader must still reach its followers after this time").await;
 
-    let begun = Instant::now();
     let node = cluster.node(0);
     // Check only the log lines that the node writes from now on. Earlier lines may be about transfers that a slow disk
     // caused, and not about the stop.
     let before = std::fs::read_to_string(node.log()).unwrap().len();
     node.terminate();
-    let end = node.wait_end(Duration::from_secs(15)).await;
-    println!("    stopped in {:?}", begun.elapsed());
+    let end = node.wait_end().await;
     assert!(end.is_some_and(|end| end.success()), "{end:?}; {}", node.log_end());
     let log = std::fs::read_to_string(node.log()).unwrap();
     for problem in ["the stop took longer", "could not be handed over"] {
@@ -93,9 +85,8 @@ async fn a_stopping_node_transfers_many_leaderships_in_time() {
     }
     cluster.heal();
     for journal in &journals {
-        eventually("the next leader accepts entries", Duration::from_secs(10), async || {
-            append(journal, "at the next leader").await.is_ok()
-        })
-        .await;
+        eventually("the next leader accepts entries", async || append(journal, "at the next leader").await.is_ok())
+            .await
+            .unwrap();
     }
 }

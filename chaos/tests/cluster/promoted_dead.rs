@@ -4,21 +4,21 @@
 use std::time::Duration;
 
 use journal_client::Change;
-use local_cluster::{Cluster, Options};
+use local_cluster::{Cluster, Options, Timers, eventually, let_pass};
 use proto::NodeId;
-use tokio::time::{sleep, timeout};
 
-use crate::support::{append, eventually, wait_for_change};
+use crate::support::{append, wait_for_change};
 
 #[tokio::test]
 async fn a_dead_learner_becomes_a_voter_only_after_its_return() {
-    let cluster = Cluster::start(Options { extra_nodes: 1, ..Options::default() }).await.unwrap();
+    let cluster =
+        Cluster::start(Options { extra_nodes: 1, timers: Timers::Production, ..Options::default() }).await.unwrap();
     let journal = cluster.journal("before").await.unwrap();
     append(&journal, "first").await.unwrap();
     let admin = cluster.client().unwrap().admin();
     let learner = cluster.node(3);
     learner.start().unwrap();
-    eventually("the new node listens", Duration::from_secs(20), async || cluster.status(3).await.is_ok()).await;
+    eventually("the new node listens", async || cluster.status(3).await.is_ok()).await.unwrap();
     let id = NodeId(cluster.status(3).await.unwrap().node_id);
     let added = admin.change_members(Change::AddLearner { address: learner.endpoint().to_string() }).await.unwrap();
     wait_for_change(&admin, &added).await;
@@ -29,11 +29,11 @@ async fn a_dead_learner_becomes_a_voter_only_after_its_return() {
     let leader = cluster.leader_of(journal.id()).await.unwrap();
     let (_, follower) = cluster.others(leader).find(|(number, _)| *number != 3).unwrap();
     follower.kill9();
-    sleep(Duration::from_secs(4)).await;
+    let_pass(Duration::from_secs(4), "the leaders forget the learner's last answer").await;
     let promoted = admin.change_members(Change::Promote { node: id }).await.unwrap();
-    sleep(Duration::from_secs(3)).await;
-    let other = timeout(Duration::from_secs(10), cluster.journal("meanwhile")).await;
-    append(&other.expect("the catalogue does not respond").unwrap(), "meanwhile").await.unwrap();
+    let_pass(Duration::from_secs(3), "the learner must not become a voter meanwhile").await;
+    let other = cluster.journal("meanwhile").await;
+    append(&other.expect("the catalogue does not respond"), "meanwhile").await.unwrap();
     append(&journal, "second").await.unwrap();
 
     learner.start().unwrap();

@@ -1,13 +1,9 @@
 //! A journal with a disk quota.
 
-use std::time::Duration;
-
 use journal_client::{AppendError, Entry, Error, Journal, Reason, TrimPolicy};
 use journal_server::view::View;
-use local_cluster::{Cluster, Options};
+use local_cluster::{Cluster, Options, eventually};
 use proto::Position;
-
-use crate::support::eventually;
 
 /// Small segments, so that a trim can delete files.
 const FLAGS: [&str; 2] = ["--segment-size=1MiB", "--entry-max=256KiB"];
@@ -39,11 +35,12 @@ async fn a_journal_over_its_quota_refuses_until_it_is_trimmed() {
     let id = journal.id().0;
     let refusals = format!("journal_append_refusals_total{{journal=\"{id}\",reason=\"quota\"}} ");
     let quota = format!("journal_quota_bytes{{journal=\"{id}\"}} {QUOTA}");
-    eventually("the leader's metrics show the reason", Duration::from_secs(10), async || {
+    eventually("the leader's metrics show the reason", async || {
         let metrics = leader.page("/metrics").await.unwrap().body;
         metrics.contains(&refusals) && metrics.contains(&quota)
     })
-    .await;
+    .await
+    .unwrap();
     let verdict = async || View::take(&client.admin()).await.unwrap().verdict.sentence;
     assert_eq!(verdict().await, "Writes to small have stopped: the journal's quota is used up.");
     // Other journals are not affected, and urgent entries are still accepted.
@@ -51,7 +48,6 @@ async fn a_journal_over_its_quota_refuses_until_it_is_trimmed() {
     journal.append(Entry::urgent("urgent")).await.unwrap();
 
     journal.trim(last.next()).await.unwrap();
-    eventually("appends are accepted again", Duration::from_secs(20), async || journal.append(entry()).await.is_ok())
-        .await;
+    eventually("appends are accepted again", async || journal.append(entry()).await.is_ok()).await.unwrap();
     assert!(!verdict().await.contains("quota"));
 }

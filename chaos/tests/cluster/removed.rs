@@ -6,10 +6,10 @@ use std::time::Duration;
 use futures::StreamExt;
 use journal_client::{Change, Error, ReadJournal, Settings, TailFrom, TrimPolicy};
 use local_cluster::check::traffic::Load;
-use local_cluster::{Cluster, Options};
+use local_cluster::{Cluster, Options, PATIENCE, eventually};
 use proto::{JournalId, JournalName, NodeId};
 
-use crate::support::{ClusterTest, append, client_of, eventually, wait_for_change};
+use crate::support::{ClusterTest, append, client_of, wait_for_change};
 
 #[tokio::test]
 async fn a_removed_node_reports_it_and_redirects_clients() {
@@ -25,7 +25,7 @@ async fn a_removed_node_reports_it_and_redirects_clients() {
     reports_removal(&test.cluster, gone).await;
     let now = test.journal.check_tail().await.unwrap().tail;
     let read = async { while tail.next().await.expect("the tail continues").unwrap().to <= now {} };
-    tokio::time::timeout(Duration::from_secs(10), read).await.expect("the reader is stuck at the removed node");
+    tokio::time::timeout(PATIENCE, read).await.expect("the reader is stuck at the removed node");
     // A client that knows only this node is refused, with the removal as the reason.
     refuses_everything(&test.cluster, &address).await;
     test.end().await;
@@ -49,10 +49,7 @@ async fn a_node_removed_while_down_learns_of_it_and_can_rejoin() {
 
     let address = cluster.node(gone).endpoint().to_string();
     admin.change_members(Change::AddLearner { address }).await.unwrap();
-    eventually("the node is a member again", Duration::from_secs(30), async || {
-        cluster.node(gone).ready().await.is_ok()
-    })
-    .await;
+    eventually("the node is a member again", async || cluster.node(gone).ready().await.is_ok()).await.unwrap();
     assert!(!cluster.status(gone).await.unwrap().removed);
 }
 
@@ -84,7 +81,7 @@ async fn no_node_is_removed_just_after_another_has_stopped() {
     cluster.node((leader + 2) % 3).kill9();
     let refused = cluster.client().unwrap().admin().change_members(Change::Remove { node }).await.unwrap_err();
     assert!(refused.to_string().contains("too few voters would answer"), "{refused}");
-    eventually("appends go on", Duration::from_secs(60), async || append(&journal, "after").await.is_ok()).await;
+    eventually("appends go on", async || append(&journal, "after").await.is_ok()).await.unwrap();
 }
 
 async fn remove(cluster: &Cluster, number: usize) {
@@ -95,11 +92,12 @@ async fn remove(cluster: &Cluster, number: usize) {
 }
 
 async fn reports_removal(cluster: &Cluster, number: usize) {
-    eventually("the node reports its removal", Duration::from_secs(10), async || {
+    eventually("the node reports its removal", async || {
         let page = cluster.node(number).page("/readyz?verbose").await;
         page.is_ok_and(|page| page.status == 503 && page.body.contains("removed from the cluster"))
     })
-    .await;
+    .await
+    .unwrap();
     let status = cluster.status(number).await.unwrap();
     assert!(status.removed && !status.ready && status.live, "{status:?}");
 }

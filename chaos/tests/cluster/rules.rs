@@ -3,7 +3,6 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::{StreamExt, stream};
 use http_body_util::BodyExt;
@@ -12,11 +11,11 @@ use journal_client::tls::Identity;
 use journal_client::transport::{Channel, ChannelOptions, channel};
 use journal_client::{
     AppendError, Change, Entry, Error, Journal, NewJournal, Origin, ReadJournal, Reason, Refusal, RemoteJournal,
-    Settings, TailError, TcpConnector, Tls, TrimPolicy,
+    TailError, TcpConnector, Tls, TrimPolicy,
 };
 use journal_server::identity::ClusterId;
 use journal_server::identity::handshake::Handshake;
-use local_cluster::{CertificateFiles, Cluster, Options};
+use local_cluster::{CertificateFiles, Cluster, Options, Timers, eventually};
 use proto::journal::CloseRequest;
 use proto::journal::journal_client::JournalClient;
 use proto::peer::{self, peer_client::PeerClient};
@@ -25,7 +24,7 @@ use tower::ServiceExt;
 
 use crate::checkpoints::checkpoint;
 use crate::closed::replacement;
-use crate::support::{append, eventually};
+use crate::support::append;
 
 const RULES: &str = r#"
     [[rule]]
@@ -160,24 +159,25 @@ async fn the_rules_allow_exactly_what_they_list() {
 
     // An invalid rules file changes nothing. A valid one takes effect without a restart.
     write_atomically(&rules, "[[rule]]\nwho = [\"guest\"]\n");
-    eventually("the node reports the invalid file", Duration::from_secs(10), async || {
+    eventually("the node reports the invalid file", async || {
         let page = cluster.node(0).page("/metrics").await.unwrap();
         page.body.lines().any(|line| line.starts_with("journal_reload_failures_total ") && !line.ends_with(" 0"))
     })
-    .await;
+    .await
+    .unwrap();
     append(&writer, "the old rules stay").await.unwrap();
     denied("a guest after an invalid file", open("guest").await);
     write_atomically(&rules, &RULES.replace("\"writer\"", "\"guest\""));
-    eventually("the guest may append", Duration::from_secs(10), async || match open("guest").await {
+    eventually("the guest may append", async || match open("guest").await {
         Ok(journal) => append(&journal, "by the guest").await.is_ok(),
         Err(_) => false,
     })
-    .await;
-    eventually("the writer is denied", Duration::from_secs(10), async || is_denied(&open("writer").await)).await;
-    eventually("the open stream of the writer is denied too", Duration::from_secs(10), async || {
-        is_denied(&append(&writer, "no").await)
-    })
-    .await;
+    .await
+    .unwrap();
+    eventually("the writer is denied", async || is_denied(&open("writer").await)).await.unwrap();
+    eventually("the open stream of the writer is denied too", async || is_denied(&append(&writer, "no").await))
+        .await
+        .unwrap();
     let denials = cluster.node(0).page("/metrics").await.unwrap().body;
     assert!(denials.contains("journal_denied_total "), "denials are not counted");
 }
@@ -302,7 +302,7 @@ fn connected(cluster: &Cluster, who: &str) -> Channel {
 }
 
 fn client(cluster: &Cluster, who: &str) -> journal_client::Cluster {
-    let settings = Settings { leader_timeout: Duration::from_secs(5), ..Settings::default() };
+    let settings = Timers::Calm.client_settings();
     cluster.client_with_certificate(cluster.certificate_files(who), settings).unwrap()
 }
 

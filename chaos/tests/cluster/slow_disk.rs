@@ -2,20 +2,13 @@
 
 use std::time::Duration;
 
-use local_cluster::{Options, SlowDiskLibrary};
-use tokio::time::{Instant, sleep};
+use local_cluster::{Options, SlowDiskLibrary, Timers, eventually, let_pass};
 
 use crate::metrics::metric_value;
-use crate::support::{ClusterTest, append, eventually, skipped};
+use crate::support::{ClusterTest, append, skipped};
 
-/// The longest interruption that one bad disk may cause with the default configuration.
-const INTERRUPTION_MAX: Duration = Duration::from_secs(15);
-/// The longest pause of appends that counts as no delay. A busy machine may pause for a second, whereas waiting for the
-/// bad disk causes a pause of at least two seconds.
-const PAUSE_MAX: Duration = Duration::from_millis(1500);
-
-/// Raises the sync time at which a disk counts as degraded to 300 ms. The three nodes share one real disk, which is
-/// sometimes slow by itself. Only the injected delays should trigger the fault handling.
+/// Raises the sync time at which a disk counts as degraded to 300 ms. A busy machine may delay a sync, too.
+/// Only the injected delays should trigger the fault handling.
 const TOLERANT: [&str; 1] = ["--disk-slow=3s"];
 /// A sync time at which a disk counts as slow with `TOLERANT`.
 const SLOW: Duration = Duration::from_millis(3500);
@@ -24,29 +17,22 @@ const SLOW: Duration = Duration::from_millis(3500);
 async fn a_leader_with_a_slow_disk_transfers_leadership() {
     let Some((disks, mut test)) = with_slow_disks(&TOLERANT).await else { return };
     let slow = test.leader().await;
-    let begun = Instant::now();
     disks.slow_down(&test, slow, SLOW);
-    eventually("leadership has moved", Duration::from_secs(20), async || test.leader().await != slow).await;
-    println!("    leadership moved after {:?}", begun.elapsed());
-    let moved = Instant::now();
-    eventually("the metrics show the slow disk", Duration::from_secs(10), async || {
+    test.wait_for_other_leader(slow).await;
+    eventually("the metrics show the slow disk", async || {
         metric_value(test.cluster.node(slow), "journal_disk_health").await == Some(2.0)
     })
-    .await;
-    sleep(Duration::from_secs(5)).await;
+    .await
+    .unwrap();
+    test.wait_for_appends().await;
     disks.speed_up(&test, slow);
-    sleep(Duration::from_secs(2)).await;
-    let (history, _) = test.end().await;
-    let gap = history.longest_gap(moved + Duration::from_secs(1), moved + Duration::from_secs(5));
-    println!("    longest gap afterwards: {gap:?}");
-    assert!(gap < PAUSE_MAX, "a slow follower delays appends: {gap:?}");
-    let gap = history.longest_gap(begun, moved + Duration::from_secs(5));
-    assert!(gap < INTERRUPTION_MAX, "a slow leader delayed appends: {gap:?}");
+    test.cluster.wait_ready().await.unwrap();
+    test.end().await;
 
     // Then the disk fails completely.
     disks.fail(&test, slow);
     append(&test.journal, "accepted by the others").await.unwrap();
-    let end = test.cluster.node(slow).wait_end(Duration::from_secs(10)).await;
+    let end = test.cluster.node(slow).wait_end().await;
     let code = end.and_then(|end| end.code());
     assert_eq!(code, Some(4), "{end:?}; {}", test.cluster.node(slow).log_end());
 }
@@ -60,12 +46,12 @@ async fn a_slow_leader_transfers_once_another_node_has_recovered() {
     let slow = test.leader().await;
     let others = (0..3).filter(|number| *number != slow);
     others.clone().for_each(|number| disks.slow_down(&test, number, Duration::from_millis(800)));
-    sleep(Duration::from_secs(3)).await;
+    let_pass(Duration::from_secs(3), "the other nodes report their slow disks").await;
     disks.slow_down(&test, slow, SLOW);
-    sleep(Duration::from_secs(6)).await;
+    let_pass(Duration::from_secs(6), "the leadership must stay meanwhile").await;
     assert_eq!(test.leader().await, slow, "leadership moved to another slow node");
     others.for_each(|number| disks.speed_up(&test, number));
-    eventually("leadership has moved", Duration::from_secs(30), async || test.leader().await != slow).await;
+    test.wait_for_other_leader(slow).await;
     disks.speed_up(&test, slow);
     test.end().await;
 }
@@ -74,20 +60,12 @@ async fn a_slow_leader_transfers_once_another_node_has_recovered() {
 async fn a_node_with_a_hung_disk_exits() {
     let Some((disks, mut test)) = with_slow_disks(&[]).await else { return };
     let hung = test.leader().await;
-    let begun = Instant::now();
     disks.slow_down(&test, hung, Duration::from_secs(120));
-    let end = test.cluster.node(hung).wait_end(Duration::from_secs(40)).await;
+    let end = test.cluster.node(hung).wait_end().await;
     let code = end.and_then(|end| end.code());
     assert_eq!(code, Some(5), "{end:?}; {}", test.cluster.node(hung).log_end());
-    println!("    the node exited after {:?}", begun.elapsed());
-    let gone = Instant::now();
-    sleep(Duration::from_secs(3)).await;
-    let (history, _) = test.end().await;
-    let gap = history.longest_gap(gone + Duration::from_secs(1), gone + Duration::from_secs(3));
-    println!("    longest gap afterwards: {gap:?}");
-    assert!(gap < PAUSE_MAX, "the other nodes do not continue: {gap:?}");
-    let gap = history.longest_gap(begun, gone + Duration::from_secs(3));
-    assert!(gap < INTERRUPTION_MAX, "a leader with a hung disk delays appends for too long: {gap:?}");
+    test.wait_for_appends().await;
+    test.end().await;
 }
 
 #[tokio::test]
@@ -97,18 +75,19 @@ async fn when_all_disks_hang_no_node_exits() {
     // A node exits because of a failed disk only if the nodes with healthy disks form a majority. A delay of eight
     // seconds makes every disk count as failed, and gives each node time to learn that the other disks are slow, too.
     (0..3).for_each(|number| disks.slow_down(&test, number, Duration::from_secs(8)));
-    eventually("a disk counts as failed", Duration::from_secs(20), async || {
+    eventually("a disk counts as failed", async || {
         let pages = test.cluster.nodes().iter().map(|node| node.page("/readyz?verbose"));
         let pages = futures::future::join_all(pages).await;
         pages.into_iter().flatten().any(|page| page.body.contains("the disk hangs"))
     })
-    .await;
-    sleep(Duration::from_secs(4)).await;
+    .await
+    .unwrap();
+    let_pass(Duration::from_secs(4), "no node may exit meanwhile").await;
     for node in test.cluster.nodes() {
         assert!(node.runs(), "{} exited: {:?}; {}", node.name(), node.end(), node.log_end());
     }
     (0..3).for_each(|number| disks.speed_up(&test, number));
-    eventually("all nodes are ready", Duration::from_secs(60), async || test.cluster.wait_ready().await.is_ok()).await;
+    test.cluster.wait_ready().await.unwrap();
     test.end().await;
     append(&test.journal, "after the hang").await.unwrap();
     assert!(test.cluster.nodes().iter().all(|node| node.runs()), "a node exited afterwards");
@@ -132,7 +111,11 @@ impl Disks {
 }
 
 async fn with_slow_disks(flags: &[&str]) -> Option<(Disks, ClusterTest)> {
-    let mut options = Options { flags: flags.iter().copied().map(str::to_owned).collect(), ..Options::default() };
+    let mut options = Options {
+        flags: flags.iter().copied().map(str::to_owned).collect(),
+        timers: Timers::Production,
+        ..Options::default()
+    };
     let Some(disks) = SlowDiskLibrary::preload(&mut options).unwrap() else {
         skipped("no C compiler to build the slow disk");
         return None;

@@ -1,11 +1,9 @@
 //! A node is down, and meanwhile the other nodes trim entries that it has not received.
 
-use std::time::Duration;
-
 use journal_client::{Journal, ReadJournal, RemoteJournal};
-use local_cluster::{Cluster, Options};
+use local_cluster::{Cluster, Options, eventually};
 
-use crate::support::{ClusterTest, append, eventually};
+use crate::support::{ClusterTest, append};
 
 /// Small segments, so that a trim can delete files.
 const FLAGS: [&str; 2] = ["--segment-size=1MiB", "--entry-max=256KiB"];
@@ -38,28 +36,29 @@ async fn a_node_behind_a_trim_gets_a_snapshot() {
     let leader = test.leader().await;
     let before = disk_usage(&test.cluster, leader, &test.journal).await;
     test.journal.trim(last).await.unwrap();
-    eventually("the trimmed entries are deleted from disk", Duration::from_secs(20), async || {
+    eventually("the trimmed entries are deleted from disk", async || {
         disk_usage(&test.cluster, leader, &test.journal).await + (3 << 20) < before
     })
-    .await;
+    .await
+    .unwrap();
 
     test.cluster.node(offline).start().unwrap();
     test.cluster.wait_ready().await.unwrap();
     let next = append(&test.journal, "after the trim").await.unwrap();
-    eventually("the node follows again", Duration::from_secs(20), async || {
+    eventually("the node follows again", async || {
         let status = test.cluster.status(offline).await.unwrap();
         let id = test.journal.id().0;
         let group = status.groups.iter().find(|g| g.journal.as_ref().is_some_and(|j| j.id == id)).cloned();
         group.is_some_and(|group| group.tail > next.0)
     })
-    .await;
+    .await
+    .unwrap();
     assert_eq!(test.journal.check_tail().await.unwrap().start, last, "the trim position must not change");
     test.assert_same_entries_on(offline).await;
 
     // The node must be a full voter: appends must continue when one of the two other nodes is killed.
     test.cluster.node(leader).kill9();
-    eventually("appends continue", Duration::from_secs(10), async || {
-        append(&test.journal, "with the restarted node").await.is_ok()
-    })
-    .await;
+    eventually("appends continue", async || append(&test.journal, "with the restarted node").await.is_ok())
+        .await
+        .unwrap();
 }

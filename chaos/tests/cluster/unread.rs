@@ -8,16 +8,16 @@ use futures::future::join_all;
 use futures::{Stream, stream};
 use journal_client::RemoteJournal;
 use journal_client::transport::{Channel, ChannelOptions, channel};
-use local_cluster::{Cluster, Options};
+use local_cluster::{Cluster, Options, PATIENCE, Timers, let_pass};
 use proto::journal as wire;
 use proto::journal::journal_client::JournalClient;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::support::{FromAnotherAddress, append, stall};
 
 /// A client with a tiny HTTP/2 flow-control window. After two or three unread answers, the node cannot send more.
 async fn client_of(cluster: &Cluster, leader: usize) -> JournalClient<Channel> {
-    let options = ChannelOptions { stream_window: 40, ..ChannelOptions::default() };
+    let options = ChannelOptions { stream_window: 40, ..Timers::Calm.client_settings().channel };
     let address = cluster.node(leader).endpoint().to_string();
     let channel = channel(&address, Arc::new(FromAnotherAddress), &options).unwrap();
     JournalClient::new(channel).max_encoding_message_size(usize::MAX)
@@ -44,7 +44,7 @@ async fn unread_answers_do_not_block_a_transfer_or_other_clients() {
 
     let mut client = client_of(&cluster, leader).await;
     let unread = client.append(requests(&journal, 1000, vec![7; 64 << 10].into())).await.unwrap();
-    sleep(Duration::from_secs(1)).await;
+    let_pass(Duration::from_secs(1), "the unread answers pile up").await;
 
     append(&journal, "meanwhile").await.unwrap();
     let admin = cluster.client().unwrap().admin();
@@ -59,9 +59,7 @@ const MESSAGE_BYTES: usize = 4 << 20;
 
 #[tokio::test]
 async fn unread_answers_do_not_hold_the_shared_budget() {
-    // Long timeouts, so that the leader goes on accepting entries while it is cut off.
-    let flags = ["--election-min=3s", "--election-max=8s"].map(str::to_owned).into();
-    let cluster = Cluster::start(Options { links: true, flags, ..Options::default() }).await.unwrap();
+    let cluster = Cluster::start(Options { links: true, ..Options::default() }).await.unwrap();
     let journal = cluster.journal("shared").await.unwrap();
     append(&journal, "first").await.unwrap();
     let leader = cluster.leader_of(journal.id()).await.unwrap();
@@ -74,9 +72,9 @@ async fn unread_answers_do_not_hold_the_shared_budget() {
         client.append(requests(&journal, 3, payload.clone())).await
     });
     let unread = join_all(unread).await;
-    sleep(Duration::from_millis(500)).await;
+    let_pass(Duration::from_millis(500), "the second entries arrive during the stall").await;
     cluster.heal();
-    let others = timeout(Duration::from_secs(30), append(&journal, "by another client")).await;
+    let others = timeout(PATIENCE, append(&journal, "by another client")).await;
     others.expect("no budget is left for other clients").unwrap();
     drop(unread);
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use etcd_replica::failover::served;
 use etcd_replica::failover::tunnel::{GREETING, Tunnel, TunnelRequest};
@@ -14,7 +14,7 @@ use journal_client::tls::{FrontTls, Identity, Role, TlsOptions};
 use journal_client::transport::{ChannelOptions, Io, channel};
 use journal_client::{Cluster, Connector, Entry, Journal, ReadJournal, Tls, TrimPolicy};
 use local_cluster::installed::Shell;
-use local_cluster::{TIMEOUT, repository};
+use local_cluster::{PATIENCE, eventually, repository};
 use proto::Position;
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::{PutRequest, RangeRequest};
@@ -130,27 +130,24 @@ impl Shape {
         for (number, port) in &table {
             for kind in KINDS {
                 let address = format!("{}:{number}", listening[number]);
-                let (expected, began) = (port.abilities.get(kind).cloned().unwrap_or_default(), Instant::now());
+                let expected = port.abilities.get(kind).cloned().unwrap_or_default();
                 // On a busy machine a permitted call may fail, so it is tried again. A forbidden one must never work.
-                while let found = self.abilities(kind, &address).await
-                    && found != expected
-                {
+                let is_as_expected = async || {
+                    let found = self.abilities(kind, &address).await;
                     let may_follow = found.iter().all(|it| expected.contains(it) || expected.contains("use all keys"));
-                    assert!(
-                        may_follow && began.elapsed() < TIMEOUT,
-                        "{kind} at {address}: {found:?}, not {expected:?}"
-                    );
-                }
-                println!("{kind} at {address}: {expected:?} ({:.1?})", began.elapsed());
+                    assert!(may_follow, "{kind} at {address}: {found:?}, not {expected:?}");
+                    if found == expected { Ok(()) } else { Err(found) }
+                };
+                eventually(&format!("{kind} at {address} may {expected:?}"), is_as_expected).await.unwrap();
+                println!("{kind} at {address}: {expected:?}");
             }
         }
 
         let with_tls = table.iter().filter(|(_, port)| port.servers.is_some()).map(|(number, _)| *number);
         assert_eq!(callers.iter().map(|caller| caller.0).collect::<BTreeSet<_>>(), with_tls.collect());
         for Caller(port, shell, script) in callers {
-            let began = Instant::now();
             assert_eq!(Some(self.accepted_servers(&shell, &script).await), table[&port].servers, "{script}");
-            println!("{script} ({:.1?})", began.elapsed());
+            println!("{script}");
         }
     }
 
@@ -168,7 +165,7 @@ impl Shape {
         let own = self.certificates.iter().filter(|it| it.0 == kind).map(|it| tls(Some(self.identity(it.1))));
         let ways = own.chain([None, tls(None)]).map(|tls| self.try_everything(tls, address));
         let mut found: BTreeSet<String> =
-            timeout(TIMEOUT, join_all(ways)).await.expect(address).into_iter().flatten().map(String::from).collect();
+            timeout(PATIENCE, join_all(ways)).await.expect(address).into_iter().flatten().map(String::from).collect();
         if found.contains("use all keys") {
             found.remove("use its own keys");
         }
@@ -191,7 +188,7 @@ impl Shape {
         }
 
         let keep_alive_interval = Duration::from_secs(3600);
-        let options = ChannelOptions { keep_alive_interval, connect_timeout: TIMEOUT, ..ChannelOptions::default() };
+        let options = ChannelOptions { keep_alive_interval, connect_timeout: PATIENCE, ..ChannelOptions::default() };
         let channel = channel(address, speaking(b"h2"), &options).unwrap();
         for (ability, key) in [("use its own keys", "/tenant/key"), ("use all keys", "/hidden/secret")] {
             let mut kv = KvClient::new(channel.clone());
@@ -243,7 +240,7 @@ impl Shape {
             });
         }
         let calling = shell.spawn(&format!("FALSE={}\n{script}", addresses.join(","))).unwrap();
-        let called = timeout(TIMEOUT, join_all(servers)).await;
+        let called = timeout(PATIENCE, join_all(servers)).await;
         called.unwrap_or_else(|_| panic!("{script}\n{}", calling.printed())).into_iter().flatten().collect()
     }
 }

@@ -5,15 +5,14 @@ use std::time::Duration;
 
 use etcd_replica::partitions::TABLE_KEY;
 use local_cluster::kubernetes::{Component, ControlPlane, Intervals, Programs, Storage, TOKEN};
-use local_cluster::{Adapter, Channel, repository};
+use local_cluster::{Adapter, Channel, eventually, repository};
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::maintenance_client::MaintenanceClient;
 use proto::etcd::{AlarmRequest, PutRequest, RangeRequest};
 use reqwest::{Certificate, Method, Response};
 use serde_json::{Value, json};
-use tokio::time::{Instant, sleep};
 
-use crate::support::{Stack, TIMEOUT};
+use crate::support::Stack;
 
 pub const PODS: &str = "/api/v1/namespaces/default/pods";
 pub const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
@@ -25,15 +24,6 @@ pub type Refusal = (u16, String);
 /// A control plane of released programs.
 pub fn prebuilt_plane() -> ControlPlane {
     ControlPlane::prepare(Programs::prebuilt(repository()).unwrap().expect("there is no kube-apiserver")).unwrap()
-}
-
-/// Returns once the condition holds.
-pub async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let deadline = Instant::now() + 2 * TIMEOUT;
-    while !condition().await {
-        assert!(Instant::now() < deadline, "timed out waiting until {what}");
-        sleep(Duration::from_millis(50)).await;
-    }
 }
 
 /// Whether a write was refused for lack of space. Any other refusal fails the test.
@@ -86,11 +76,12 @@ impl Api {
         let authority = Certificate::from_pem(&std::fs::read(stack.plane.authority()).unwrap()).unwrap();
         let client = reqwest::Client::builder().no_proxy().tls_certs_only([authority]).build().unwrap();
         let api = Api { client, url: server.url().unwrap() };
-        until("the API server is ready", async || {
+        eventually("the API server is ready", async || {
             assert!(server.end().is_none(), "{}", server.log_end());
             api.get("/readyz").await.is_ok() && api.get("/api/v1/namespaces/kube-node-lease").await.is_ok()
         })
-        .await;
+        .await
+        .unwrap();
         (server, api)
     }
 

@@ -5,10 +5,10 @@ use std::process::Command;
 
 use local_cluster::installed::DocPage;
 use local_cluster::kubernetes::{ControlPlane, Programs};
-use local_cluster::{Cluster, Deployment, Options, repository, run, sibling_program};
+use local_cluster::{Cluster, Deployment, Options, eventually, let_pass, repository, run, sibling_program};
 use serde_json::Value;
 
-use crate::api::{Api, until};
+use crate::api::Api;
 use crate::support::Stack;
 
 /// Calls before the leader is killed, and again after that.
@@ -63,7 +63,7 @@ async fn every_audit_id_is_in_the_journal_although_its_leader_is_killed() {
     let (server, api) = Api::start(&stack, 0, &flags).await;
     let (mut missing, mut from) = (BTreeSet::new(), 1);
     let mut wait_for_events = async |missing: &mut BTreeSet<String>| {
-        until("every audit id is in the journal", async || {
+        eventually("every audit id is in the journal", async || {
             for line in shell(&format!("journal tail audit --json --from {from}")).lines() {
                 let entry: Value = serde_json::from_str(line).unwrap();
                 assert_eq!(entry["writer"], "journal:program:apiserver");
@@ -73,10 +73,11 @@ async fn every_audit_id_is_in_the_journal_although_its_leader_is_killed() {
                     missing.remove(event["auditID"].as_str().unwrap());
                 }
             }
-            tokio::time::sleep(std::time::Duration::from_millis(500)).await;
+            let_pass(std::time::Duration::from_millis(500), "the API server sends its events in batches").await;
             missing.is_empty()
         })
-        .await;
+        .await
+        .unwrap();
     };
     missing.insert(api.audited("/version").await);
     wait_for_events(&mut missing).await;

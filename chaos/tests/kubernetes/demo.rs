@@ -1,5 +1,7 @@
 //! `make demo`: tells the project's story on a real API server. It is a test, so it fails if a claim is false.
 
+#![expect(clippy::disallowed_methods, reason = "the demo paces its load, and prints how long its steps take")]
+
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,11 +9,11 @@ use std::time::Duration;
 use futures::future::join_all;
 use local_cluster::kubernetes::{Component, ControlPlane, Programs, Storage};
 use local_cluster::members::{Engine, Member, Program, Stock};
-use local_cluster::{Deployment, Running, repository};
+use local_cluster::{Deployment, Running, Timers, eventually, repository};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use crate::api::{Api, NODE_LEASES, Refusal, Store, is_full, pod, until, version_of};
+use crate::api::{Api, NODE_LEASES, Refusal, Store, is_full, pod, version_of};
 use crate::support::Stack;
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
@@ -36,6 +38,7 @@ async fn run(stock: Stock, programs: Programs) {
     let began = Instant::now();
     heading("Starting three members of stock etcd 3.6, with TLS as kubeadm sets it up, and kube-apiserver");
     let setup = Deployment::members(3).stock(stock).tls().flags(["--watch-progress-notify-interval=5s"]);
+    let setup = setup.timers(Timers::Production).below(&std::env::temp_dir());
     let deployment = setup.start_as(Program::Stock).await.unwrap();
     deployment.set_variable("ETCD_SWITCH_AFTER", "3s");
     let endpoints = deployment.iter().map(|member| member.client_url()).collect();
@@ -67,7 +70,7 @@ async fn run(stock: Stock, programs: Programs) {
     let work = async {
         let kubelets = join_all((0..KUBELETS).map(|number| demo.renew_lease(number, &is_over)));
         tokio::join!(story, kubelets, demo.create_maps(&is_over));
-        until("the watch has every ConfigMap", async || lacks_nothing(&watched.borrow())).await;
+        eventually("the watch has every ConfigMap", async || lacks_nothing(&watched.borrow())).await.unwrap();
     };
     tokio::select! {
         () = Box::pin(work) => {}
@@ -142,7 +145,9 @@ impl Demo {
 
     async fn kill_the_leader(&self) {
         heading("2. The leader is killed");
-        until("the cluster would survive a failure", async || self.status().await["verdict"]["writes"] == "work").await;
+        eventually("the cluster would survive a failure", async || self.status().await["verdict"]["writes"] == "work")
+            .await
+            .unwrap();
         self.take_calls().await;
         let old = self.leader().await;
         say(format!("Each member runs one node of the journal. The node of {} leads, and gets kill -9.", old.name()));
@@ -186,7 +191,7 @@ impl Demo {
         say("The namespace `shop` has a Deployment with two Pods, a Service and a Secret. Someone deletes it.");
         let shop = format!("{NAMESPACES}/shop");
         self.api.delete(&shop).await.unwrap();
-        until("the namespace is gone", async || self.api.is_gone(&shop).await).await;
+        eventually("the namespace is gone", async || self.api.is_gone(&shop).await).await.unwrap();
         say("The namespace is gone. The journal still holds the past, so a dry run finds the moment before:");
         let plan = self.command("undelete --namespace shop").finish().await.unwrap_err();
         let line = |text: &str| plan.lines().find(|it| it.contains(text)).unwrap_or_else(|| panic!("{plan}"));
@@ -255,7 +260,9 @@ impl Demo {
     async fn take_calls(&self) -> Calls {
         let now = Instant::now();
         sleep(Duration::from_secs(3)).await;
-        until("all calls are answered", async || self.under_way.borrow().iter().all(|began| *began > now)).await;
+        eventually("all calls are answered", async || self.under_way.borrow().iter().all(|began| *began > now))
+            .await
+            .unwrap();
         Calls(self.calls.take())
     }
 
@@ -275,7 +282,7 @@ impl Demo {
     /// The member whose node leads the journal. The node's name is the member's peer address.
     async fn leader(&self) -> &Member {
         let mut leader = None;
-        until("a node leads", async || {
+        eventually("a node leads", async || {
             let status = self.status().await;
             let journal =
                 status["journals"].as_array().into_iter().flatten().find(|it| it["name"] == status["journal"]);
@@ -283,7 +290,8 @@ impl Demo {
             leader = self.stack.deployment.iter().find(leads);
             leader.is_some()
         })
-        .await;
+        .await
+        .unwrap();
         leader.unwrap()
     }
 
@@ -316,7 +324,9 @@ impl Demo {
 
     async fn wait_for_pods(&self, namespace: &str) {
         let pods = format!("{NAMESPACES}/{namespace}/pods");
-        until("there are two Pods", async || self.api.get(&pods).await.unwrap()["items"][1].is_object()).await;
+        eventually("there are two Pods", async || self.api.get(&pods).await.unwrap()["items"][1].is_object())
+            .await
+            .unwrap();
     }
 
     /// The UID and the content of each object that [`Demo::furnish`] has created.

@@ -2,17 +2,16 @@
 
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
-use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{join_all, select_all};
 use journal_client::{Cluster, Settings, TcpConnector};
-use local_cluster::{Deployment, Setup, run};
+use local_cluster::{Deployment, Setup, Signal, Timers, eventually, let_pass};
 use serde_json::{Value, json};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
 
-use crate::api::{Api, Refusal, prebuilt_plane, until, version_of};
+use crate::api::{Api, Refusal, prebuilt_plane, version_of};
 use crate::support::{Stack, adapters};
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
@@ -47,7 +46,7 @@ fn rounds() -> usize {
 /// No call may fail, unless it was in flight to a frozen adapter. No watch may end or miss a write, and the controller
 /// manager must keep its lease.
 async fn faults_under_load(setup: Setup) {
-    let stack = Stack::start_under(prebuilt_plane(), setup).await;
+    let stack = Stack::start_under(prebuilt_plane(), setup.timers(Timers::Production)).await;
     let (mut components, mut apis) = (Vec::new(), Vec::new());
     for number in 0..MACHINES {
         let (server, api) = Api::start(&stack, number, &[]).await;
@@ -55,7 +54,7 @@ async fn faults_under_load(setup: Setup) {
         apis.push(api);
     }
     let manager = stack.plane.controller_manager(&components[0]).unwrap();
-    until("the controller manager has its lease", async || apis[0].get(LEASE).await.is_ok()).await;
+    eventually("the controller manager has its lease", async || apis[0].get(LEASE).await.is_ok()).await.unwrap();
     let lease = apis[0].get(LEASE).await.unwrap()["spec"].take();
 
     let (load, watched) = (Load::default(), [(); MACHINES].map(|()| RefCell::new(Vec::new())));
@@ -75,8 +74,9 @@ async fn faults_under_load(setup: Setup) {
         };
         let (freezes, _) = tokio::join!(faults, join_all(clients));
         let last = load.written.borrow().iter().max().copied();
-        until("the watches have caught up", async || watched.iter().all(|it| it.borrow().last().copied() >= last))
-            .await;
+        eventually("the watches have caught up", async || watched.iter().all(|it| it.borrow().last().copied() >= last))
+            .await
+            .unwrap();
         freezes
     };
     let freezes = tokio::select! {
@@ -129,7 +129,7 @@ async fn inject_faults(deployment: &Deployment) -> Vec<Range<Instant>> {
         if round == rounds() * (2 * freezes.len() + 1) / (2 * MACHINES) {
             let adapter = &deployment[freezes.len()];
             let (child, frozen) = (adapter.child("child").unwrap(), Instant::now());
-            signal("-STOP", child);
+            Signal::Stop.send_to(child);
             let is_replaced = async || adapter.child("child").is_some_and(|next| next != child);
             adapter.wait_until("replacing its frozen process", is_replaced).await.unwrap();
             freezes.push(frozen..Instant::now());
@@ -144,10 +144,11 @@ async fn fail_node(deployment: &Deployment, number: usize, kills: bool) {
     // The supervisor of a member restarts its node by itself.
     let separate = deployment.has_nodes().then(|| deployment.cluster().node(number));
     let process = separate.map_or_else(|| deployment[number].child("node"), |node| node.pid()).unwrap();
-    signal(if kills { "-KILL" } else { "-STOP" }, process);
-    sleep(FAULT_LASTS).await;
+    let signal = if kills { Signal::Kill } else { Signal::Stop };
+    signal.send_to(process);
+    let_pass(FAULT_LASTS, "the length of the fault").await;
     if !kills {
-        signal("-CONT", process);
+        Signal::Continue.send_to(process);
     } else if let Some(node) = separate {
         node.kill9();
         node.start().unwrap();
@@ -158,15 +159,11 @@ async fn fail_node(deployment: &Deployment, number: usize, kills: bool) {
     }
 }
 
-fn signal(signal: &str, process: u32) {
-    run(Command::new("kill").args([signal, &process.to_string()])).unwrap();
-}
-
 /// The number of the node that leads the adapters' journal.
 async fn leader(deployment: &Deployment) -> usize {
     let (nodes, connector) = (deployment.journal_endpoints(), Arc::new(TcpConnector::new(None, false).unwrap()));
     let (admin, mut leader) = (Cluster::new(nodes.clone(), connector, Settings::default()).unwrap().admin(), None);
-    until("the journal has a leader", async || {
+    eventually("the journal has a leader", async || {
         for (number, node) in nodes.iter().enumerate() {
             let groups = admin.status(node).await.map(|status| status.groups).unwrap_or_default();
             let own = groups.iter().find(|group| group.journal.as_ref().is_some_and(|it| it.name == "kubernetes"));
@@ -174,7 +171,8 @@ async fn leader(deployment: &Deployment) -> usize {
         }
         leader.is_some()
     })
-    .await;
+    .await
+    .unwrap();
     leader.unwrap().1
 }
 
@@ -221,7 +219,7 @@ impl Load {
     }
 
     async fn call(&self, server: usize, call: impl Future<Output = Result<Value, Refusal>>) -> Option<Value> {
-        sleep(PAUSE).await;
+        let_pass(PAUSE, "the pace of the load").await;
         let began = Instant::now();
         let answer = call.await;
         let refusal = answer.as_ref().err().cloned();

@@ -8,11 +8,10 @@ use std::time::Duration;
 use journal_client::ReadJournal;
 use local_cluster::kubernetes::{Component, Intervals, Storage};
 use local_cluster::members::{Program, stock};
-use local_cluster::{Deployment, peer};
+use local_cluster::{Deployment, let_pass, peer};
 use serde_json::Value;
-use tokio::time::sleep;
 
-use crate::support::{Stack, TIMEOUT};
+use crate::support::Stack;
 
 const BUILT: &str = "etcd can be built if Kubernetes can";
 
@@ -36,8 +35,8 @@ async fn an_api_server_moves_from_etcd_to_adapters_and_back() {
     let server = stack.plane.api_server(0, &Storage::at(etcd.endpoint()), &Intervals::default()).unwrap();
     stack.plane.ready(&server).await.unwrap();
     let load = stack.plane.driver(&[&server], "load", &["--for=40s", "--within=4m"]).unwrap();
-    load.wait_for("loading", TIMEOUT).await.unwrap();
-    sleep(Duration::from_secs(5)).await;
+    load.wait_for("loading").await.unwrap();
+    let_pass(Duration::from_secs(5), "the load runs before the next fault").await;
 
     etcd.kill9();
     local_cluster::run(&mut stack.deployment.tool("etcd-adapter", &["import", &data])).unwrap();
@@ -83,7 +82,7 @@ async fn api_servers_and_their_clients_list_anew_after_a_restore() {
     stack.plane.ready(&server).await.unwrap();
     stack.drive(&[&server], "load", &["--for=4s", "--namespace=kept"]).await;
     let client = stack.plane.driver(&[&server], "follow", &["--last=later/zzz-end", "--within=4m"]).unwrap();
-    client.wait_for("following", TIMEOUT).await.unwrap();
+    client.wait_for("following").await.unwrap();
     let kept = objects("kept");
     let moment =
         stack.deployment.cluster().journal("kubernetes").await.unwrap().check_tail().await.unwrap().tail.to_string();

@@ -6,24 +6,22 @@ use std::time::Duration;
 
 use etcd_replica::partitions::{OTHER, Table};
 use futures::future::{join_all, select_all};
-use local_cluster::{Adapter, get};
+use local_cluster::{Adapter, PATIENCE, eventually, get, let_pass};
 use serde_json::{Value, json};
-use tokio::time::sleep;
 
-use crate::api::{
-    Api, DEFINITIONS, NODE_LEASES, PODS, Store, is_full, pod, prebuilt_plane, until, version_of, widgets,
-};
-use crate::support::{Stack, TIMEOUT, adapters};
+use crate::api::{Api, DEFINITIONS, NODE_LEASES, PODS, Store, is_full, pod, prebuilt_plane, version_of, widgets};
+use crate::support::{Stack, adapters};
 
 const EVENT_BYTES: usize = 16 << 10;
 
 /// Waits until the adapter's metrics name the partition.
 async fn until_in_force(adapter: &Adapter, partition: &str) {
     let label = format!("=\"{partition}\"");
-    until(&format!("{} has the partition {partition}", adapter.name()), async || {
-        get(adapter.metrics_endpoint(), "/metrics", TIMEOUT).await.is_ok_and(|page| page.body.contains(&label))
+    eventually(&format!("{} has the partition {partition}", adapter.name()), async || {
+        get(adapter.metrics_endpoint(), "/metrics", PATIENCE).await.is_ok_and(|page| page.body.contains(&label))
     })
-    .await;
+    .await
+    .unwrap();
 }
 
 /// Registers a ready node, and renews its lease twice a second for as long as `is_alive`. No renewal may fail.
@@ -36,7 +34,7 @@ async fn kubelet(api: &Api, name: &str, is_alive: &Cell<bool>) {
         // The node controller uses its own clock, and checks only that this time advances.
         let patch = json!({ "spec": { "renewTime": format!("2026-01-01T00:00:00.{renewal:06}Z") } });
         api.patch(&format!("{NODE_LEASES}/{name}"), patch).await.unwrap();
-        sleep(Duration::from_millis(500)).await;
+        let_pass(Duration::from_millis(500), "the pace of the load").await;
     }
 }
 
@@ -61,7 +59,9 @@ async fn a_flood_of_events_costs_only_events() {
     let schedule = async |name: &str| {
         api.create(PODS, pod(name)).await.unwrap();
         let path = format!("{PODS}/{name}");
-        until("the pod is scheduled", async || api.get(&path).await.unwrap()["spec"]["nodeName"].is_string()).await;
+        eventually("the pod is scheduled", async || api.get(&path).await.unwrap()["spec"]["nodeName"].is_string())
+            .await
+            .unwrap();
     };
 
     let (nodes, is_alive, is_last_alive) = (["one", "two", "three"], Cell::new(true), Cell::new(true));
@@ -70,17 +70,17 @@ async fn a_flood_of_events_costs_only_events() {
         while is_flooding.get() {
             if is_full(api.event("default", EVENT_BYTES).await) {
                 refused.set(refused.get() + 1);
-                sleep(Duration::from_millis(50)).await;
+                let_pass(Duration::from_millis(50), "the pace of the load").await;
             }
         }
     };
     let beside_the_flood = async {
-        until("events are refused", async || refused.get() > 0).await;
+        eventually("events are refused", async || refused.get() > 0).await.unwrap();
         is_last_alive.set(false);
         for number in 0..5 {
             schedule(&format!("beside-{number}")).await;
         }
-        until("the silent node is not ready", async || !is_ready(&api, "last").await).await;
+        eventually("the silent node is not ready", async || !is_ready(&api, "last").await).await.unwrap();
         is_flooding.set(false);
     };
     let scenario = async {
@@ -88,7 +88,7 @@ async fn a_flood_of_events_costs_only_events() {
         tokio::join!(join_all((0..8).map(|_| flood())), beside_the_flood);
         while !is_full(api.event("default", EVENT_BYTES).await) {}
         assert!(!store.has_alarm().await);
-        until("events return", async || !is_full(api.event("default", 100).await)).await;
+        eventually("events return", async || !is_full(api.event("default", 100).await)).await.unwrap();
         for node in nodes {
             assert!(is_ready(&api, node).await, "{node} is not ready");
         }
@@ -148,7 +148,7 @@ async fn pods_at_their_quota_can_still_be_deleted() {
     for number in 0..5 {
         force(&format!("filler-{number}")).await;
     }
-    until("pods can be created again", async || !is_refused().await).await;
+    eventually("pods can be created again", async || !is_refused().await).await.unwrap();
     assert!(!store.has_alarm().await);
     stack.stop(vec![server]).await;
 }
@@ -167,7 +167,9 @@ async fn a_hundred_moves_end_no_watch_and_lose_no_change() {
     one.create(DEFINITIONS, widgets("example.com")).await.unwrap();
     one.create("/api/v1/namespaces", json!({ "metadata": { "name": "noisy" } })).await.unwrap();
     for (number, api) in apis.into_iter().enumerate() {
-        until("widgets are served", async || api.get(&format!("{WIDGETS}?resourceVersion=0")).await.is_ok()).await;
+        eventually("widgets are served", async || api.get(&format!("{WIDGETS}?resourceVersion=0")).await.is_ok())
+            .await
+            .unwrap();
         let metadata = json!({ "name": format!("widget-{number}") });
         let widget = json!({ "apiVersion": "example.com/v1", "kind": "Widget", "metadata": metadata });
         api.create(WIDGETS, widget).await.unwrap();
@@ -199,7 +201,7 @@ async fn a_hundred_moves_end_no_watch_and_lose_no_change() {
                     Err(refusal) => assert!(server == 0 && failed.replace(1) == 0, "{refusal:?}"),
                 }
             }
-            sleep(Duration::from_millis(20)).await;
+            let_pass(Duration::from_millis(20), "the pace of the load").await;
         }
     };
     let moves = async {
@@ -223,7 +225,7 @@ async fn a_hundred_moves_end_no_watch_and_lose_no_change() {
             let written = &written[number % 2];
             assert!(written.borrow().len() > 50, "there was hardly any load");
             let what = format!("watch {number} has delivered every write");
-            until(&what, async || written.borrow().is_subset(&seen.borrow())).await;
+            eventually(&what, async || written.borrow().is_subset(&seen.borrow())).await.unwrap();
         }
     };
     tokio::select! {
@@ -254,7 +256,7 @@ async fn an_api_server_restarts_while_all_partitions_are_full() {
     let has_endpoint = async |api: &Api| {
         api.get(ENDPOINTS).await.is_ok_and(|it| it["subsets"][0]["addresses"][0]["ip"] == "192.0.2.1")
     };
-    until("the API server has its endpoint", async || has_endpoint(&api).await).await;
+    eventually("the API server has its endpoint", async || has_endpoint(&api).await).await.unwrap();
     let built_in = Table::built_in().partitions;
     let names: Vec<_> = built_in.iter().map(|partition| partition.name.as_str()).chain([OTHER]).collect();
     let table = |quota_mib: usize| {
@@ -277,7 +279,7 @@ async fn an_api_server_restarts_while_all_partitions_are_full() {
         store.put(&key, Vec::new()).await.is_err_and(|status| status.message().contains("database space exceeded"))
     };
     for name in &names {
-        until("the partition is full", async || is_refused(name).await).await;
+        eventually("the partition is full", async || is_refused(name).await).await.unwrap();
     }
 
     // Kill the server, because one that stops cleanly removes its own endpoint.
@@ -286,19 +288,22 @@ async fn an_api_server_restarts_while_all_partitions_are_full() {
     assert!(is_full(api.create(PODS, pod("refused")).await));
     // Compaction takes two intervals, and the API server reconciles its endpoints in each.
     let revision = store.set_table(&table(QUOTA_MIB)).await;
-    until("the API server has compacted", async || {
+    eventually("the API server has compacted", async || {
         assert!(has_endpoint(&api).await);
         store.is_compacted(revision).await
     })
-    .await;
+    .await
+    .unwrap();
     for name in &names {
         assert!(is_refused(name).await, "{name} is not full");
     }
     assert!(!store.has_alarm().await);
 
     store.set_table(&table(2 * QUOTA_MIB)).await;
-    until("pods can be created", async || !is_full(api.create(PODS, pod("accepted")).await)).await;
-    until("the API server has its lease", async || !store.versions("/registry/masterleases/").await.is_empty()).await;
+    eventually("pods can be created", async || !is_full(api.create(PODS, pod("accepted")).await)).await.unwrap();
+    eventually("the API server has its lease", async || !store.versions("/registry/masterleases/").await.is_empty())
+        .await
+        .unwrap();
     assert!(has_endpoint(&api).await);
     stack.stop(vec![server]).await;
 }

@@ -1,12 +1,9 @@
 //! A released kube-apiserver and kubectl, which need no build.
 
-use std::time::Duration;
-
 use local_cluster::kubernetes::{ControlPlane, Intervals, Programs};
-use local_cluster::repository;
-use tokio::time::{Instant, sleep};
+use local_cluster::{eventually, repository};
 
-use crate::support::{Stack, TIMEOUT, adapters};
+use crate::support::{Stack, adapters};
 
 /// The second API server starts with empty caches, on an adapter that has lost its store. So it can show only what the
 /// journal holds.
@@ -18,12 +15,9 @@ async fn objects_outlive_the_leader_the_store_and_the_api_server() {
     let stack = Stack::start_under(ControlPlane::prepare(programs).unwrap(), adapters(1)).await;
     let start = async |number| {
         let server = stack.plane.api_server(number, &stack.storage(0), &Intervals::default()).unwrap();
-        let deadline = Instant::now() + 2 * TIMEOUT;
-        while let Err(error) = stack.plane.kubectl(&server, &["get", "--raw=/readyz"]) {
-            if Instant::now() > deadline || server.end().is_some() {
-                stack.panic_with_logs(&[&server], error);
-            }
-            sleep(Duration::from_millis(500)).await;
+        let is_ready = async || stack.plane.kubectl(&server, &["get", "--raw=/readyz"]);
+        if let Err(error) = eventually("the API server is ready", is_ready).await {
+            stack.panic_with_logs(&[&server], error);
         }
         server
     };

@@ -3,10 +3,10 @@
 use std::process::Command;
 
 use local_cluster::kubernetes::{ControlPlane, Programs, Storage};
-use local_cluster::{CertificateFiles, Options, peer, repository, run, sibling_program};
+use local_cluster::{CertificateFiles, Options, eventually, peer, repository, run, sibling_program};
 use serde_json::json;
 
-use crate::api::{Api, DEFINITIONS, PODS, Store, is_full, pod, until, widgets};
+use crate::api::{Api, DEFINITIONS, PODS, Store, is_full, pod, widgets};
 use crate::support::{Stack, adapters};
 use crate::usage::usage_names_the_culprit;
 
@@ -57,13 +57,13 @@ async fn a_tenant_of_the_page_is_not_root_and_is_compacted() {
         number += 1;
         api.patch(&format!("{MAPS}/hot"), json!({ "data": { "text": format!("{number:06}").repeat(70_000) } })).await
     };
-    until("the partition is full", async || is_full(update().await)).await;
+    eventually("the partition is full", async || is_full(update().await)).await.unwrap();
     adapter.wait_log("a partition is full of history").await.unwrap();
     assert!(shell("root", "etcd-adapter partitions").unwrap().contains("acme FULL of history"));
 
     adapter.set_flags([flag("--auto-compaction-retention=").replace("5m", "1s")]);
     adapter.restart().await.unwrap();
-    until("the tenant can write again", async || update().await.is_ok()).await;
+    eventually("the tenant can write again", async || update().await.is_ok()).await.unwrap();
     drop(server);
     stack.stop(Vec::new()).await;
 }
@@ -83,7 +83,9 @@ async fn custom_resources_at_their_limit_stop_no_deletion() {
     };
     api.create(DEFINITIONS, widgets("example.com")).await.unwrap();
     api.create("/api/v1/namespaces", json!({ "metadata": { "name": "shop" } })).await.unwrap();
-    until("widgets are served", async || api.get(&format!("{}?resourceVersion=0", all("shop"))).await.is_ok()).await;
+    eventually("widgets are served", async || api.get(&format!("{}?resourceVersion=0", all("shop"))).await.is_ok())
+        .await
+        .unwrap();
     let page = stack.deployment[0].page("/metrics").await.unwrap().body;
     assert!(page.contains("adapter_partition_bytes{partition=\"custom\"} 0\n"), "Kubernetes' own keys are in `custom`");
 
@@ -122,11 +124,11 @@ async fn custom_resources_at_their_limit_stop_no_deletion() {
     {
         api.delete(deleted).await.unwrap();
         let is_marked = async || api.get(held).await.unwrap()["metadata"]["deletionTimestamp"].is_string();
-        until(&format!("{held} is marked"), is_marked).await;
+        eventually(&format!("{held} is marked"), is_marked).await.unwrap();
         for finalizers in [json!(["example.com/two"]), json!(null)] {
             api.patch(held, json!({ "metadata": { "finalizers": finalizers } })).await.unwrap();
         }
-        until(&format!("{deleted} is gone"), async || api.is_gone(deleted).await).await;
+        eventually(&format!("{deleted} is gone"), async || api.is_gone(deleted).await).await.unwrap();
     }
 
     // Kubernetes' own objects carry their mark in protobuf.
@@ -135,7 +137,7 @@ async fn custom_resources_at_their_limit_stop_no_deletion() {
     api.create(PODS, bound).await.unwrap();
     store.put("/ballast/pods", vec![7; 1350 << 10]).await.unwrap();
     store.set_table("pods 1MiB /registry/pods/ /ballast/").await;
-    until("pods are full", async || store.put("/ballast/probe", Vec::new()).await.is_err()).await;
+    eventually("pods are full", async || store.put("/ballast/probe", Vec::new()).await.is_err()).await.unwrap();
     assert!(is_full(api.patch(&path, label).await));
     assert!(api.delete(&path).await.unwrap()["metadata"]["deletionTimestamp"].is_string());
     api.delete(&format!("{path}?gracePeriodSeconds=0")).await.unwrap();

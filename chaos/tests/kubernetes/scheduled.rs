@@ -2,7 +2,7 @@
 
 use local_cluster::kubernetes::Intervals;
 
-use crate::support::{Stack, TIMEOUT};
+use crate::support::Stack;
 
 #[tokio::test]
 #[ignore = "make test-kubernetes"]
@@ -11,7 +11,7 @@ async fn pods_are_scheduled_scaled_rolled_and_collected() {
     let server = stack.plane.api_server(0, &stack.storage(0), &Intervals::default()).unwrap();
     stack.plane.ready(&server).await.unwrap();
     let nodes = stack.plane.driver(&[&server], "nodes", &["--count=6", "--within=20m"]).unwrap();
-    nodes.wait_for("6 nodes", TIMEOUT).await.unwrap();
+    nodes.wait_for("6 nodes").await.unwrap();
     let scheduler = stack.plane.scheduler(&server).unwrap();
     let manager = stack.plane.controller_manager(&server).unwrap();
     match stack.plane.drive(&[&server], "workload", &["--within=10m"]).await {

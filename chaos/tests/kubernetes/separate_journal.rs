@@ -2,10 +2,10 @@
 //! programs, and needs no build of Kubernetes.
 
 use journal_client::TrimPolicy;
-use local_cluster::Options;
+use local_cluster::{Options, eventually};
 use serde_json::json;
 
-use crate::api::{Api, NODE_LEASES, PODS, Store, is_full, pod, prebuilt_plane, until};
+use crate::api::{Api, NODE_LEASES, PODS, Store, is_full, pod, prebuilt_plane};
 use crate::support::{Stack, adapters};
 
 const EVENTS: &str = "/registry/events/";
@@ -20,7 +20,9 @@ async fn events_on_their_own_journal_fill_and_crash_alone() {
     let mut other = adapters(0).nodes(one_node).flags(["--journal=events"]).start().await.unwrap();
     let (second, cluster) = (other.add().unwrap(), other.cluster());
     let (admin, name) = (cluster.client().unwrap().admin(), "events".parse().unwrap());
-    until("the journal is created", async || admin.create(&name, TrimPolicy::Checkpointed, 0).await.is_ok()).await;
+    eventually("the journal is created", async || admin.create(&name, TrimPolicy::Checkpointed, 0).await.is_ok())
+        .await
+        .unwrap();
     second.restart().await.unwrap();
     let (main, events) = (Store::of(&stack.deployment[0]), Store::of(&second));
     events.set_table("events 2MiB /registry/events/").await;
@@ -36,14 +38,14 @@ async fn events_on_their_own_journal_fill_and_crash_alone() {
     assert!(events.versions(EVENTS).await.iter().any(|(name, _)| name == event));
 
     // Events return only if the API server expires and compacts them on the second journal, too.
-    until("events are refused", async || is_full(api.event("default", 64 << 10).await)).await;
+    eventually("events are refused", async || is_full(api.event("default", 64 << 10).await)).await.unwrap();
     api.create(PODS, pod("beside-a-full-journal")).await.unwrap();
-    until("events return", async || !is_full(api.event("default", 100).await)).await;
+    eventually("events return", async || !is_full(api.event("default", 100).await)).await.unwrap();
     assert!(!events.has_alarm().await);
 
     second.kill9();
     cluster.node(0).kill9();
-    until("the API server notices the crash", async || api.get("/livez").await.is_err()).await;
+    eventually("the API server notices the crash", async || api.get("/livez").await.is_err()).await.unwrap();
     for page in HEALTH_PAGES {
         api.get(page).await.unwrap();
     }
@@ -53,7 +55,7 @@ async fn events_on_their_own_journal_fill_and_crash_alone() {
     cluster.node(0).start().unwrap();
     second.start().unwrap();
     second.wait_ready().await.unwrap();
-    until("events return after the crash", async || api.event("default", 100).await.is_ok()).await;
+    eventually("events return after the crash", async || api.event("default", 100).await.is_ok()).await.unwrap();
     stack.stop(vec![server]).await;
     other.stop().await.unwrap();
 }

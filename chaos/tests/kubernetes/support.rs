@@ -5,8 +5,6 @@ use std::time::Duration;
 use local_cluster::kubernetes::{Component, ControlPlane, Programs, Storage};
 use local_cluster::{Deployment, Setup, repository};
 
-pub const TIMEOUT: Duration = Duration::from_secs(60);
-
 /// A Kubernetes control plane, and the deployment that it uses.
 pub struct Stack {
     pub plane: ControlPlane,

@@ -1,12 +1,10 @@
 //! A released kube-apiserver keeps running while its etcd cluster switches to the journal and back.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::Duration;
 
 use local_cluster::kubernetes::{Component, ControlPlane, Intervals, Programs, Storage};
 use local_cluster::members::{Engine, Program, Stock};
-use local_cluster::{Deployment, TIMEOUT, repository};
-use tokio::time::{Instant, sleep};
+use local_cluster::{Deployment, eventually, repository};
 
 /// Lists the config maps from the watch cache.
 const CACHED: &str = "get --raw=/api/v1/namespaces/shop/configmaps?resourceVersion=0";
@@ -32,14 +30,8 @@ impl Server<'_> {
     }
 
     async fn retry(&self, line: &str) -> String {
-        let deadline = Instant::now() + 3 * TIMEOUT;
-        loop {
-            match self.kubectl(line) {
-                Ok(output) => return output,
-                Err(error) => assert!(Instant::now() < deadline, "{error:#}; {}", self.process.log_end()),
-            }
-            sleep(Duration::from_secs(1)).await;
-        }
+        let output = eventually(line, async || self.kubectl(line)).await;
+        output.unwrap_or_else(|error| panic!("{error:#}; {}", self.process.log_end()))
     }
 
     async fn cached(&self) -> Vec<serde_json::Value> {

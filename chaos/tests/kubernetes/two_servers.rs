@@ -4,11 +4,10 @@ use std::time::Duration;
 
 use journal_client::ReadJournal;
 use local_cluster::kubernetes::Intervals;
-use local_cluster::{Adapter, Signal};
+use local_cluster::{Adapter, Signal, let_pass};
 use proto::Position;
-use tokio::time::{Instant, sleep};
 
-use crate::support::{Stack, TIMEOUT, adapters, plane};
+use crate::support::{Stack, adapters, plane};
 
 #[tokio::test]
 #[ignore = "make test-kubernetes"]
@@ -22,20 +21,17 @@ async fn two_api_servers_survive_killed_adapters() {
     let both = [&first, &second];
 
     let load = stack.plane.driver(&both, "load", &["--for=70s", "--within=5m"]).unwrap();
-    load.wait_for("loading", TIMEOUT).await.unwrap();
+    load.wait_for("loading").await.unwrap();
     // An adapter must be able to start with an empty directory even if the journal no longer has its first entries. So
     // wait until the journal is trimmed, and then restart an adapter without its directory.
     let journal = stack.deployment.cluster().journal("kubernetes").await.unwrap();
-    let deadline = Instant::now() + TIMEOUT;
-    while !journal.describe().await.is_ok_and(|description| description.start > Position(1)) {
-        assert!(Instant::now() < deadline, "the journal is not trimmed; {}", stack.deployment[0].log_end());
-        sleep(Duration::from_millis(100)).await;
-    }
+    let is_trimmed = async || journal.describe().await.is_ok_and(|description| description.start > Position(1));
+    stack.deployment[0].wait_until("trimming the journal", is_trimmed).await.unwrap();
     stack.deployment[0].wipe().unwrap();
     kill_and_restart(&stack.deployment[0], Duration::ZERO).await;
-    sleep(Duration::from_secs(6)).await;
+    let_pass(Duration::from_secs(6), "the load runs before the next fault").await;
     kill_and_restart(&stack.deployment[0], Duration::from_secs(2)).await;
-    sleep(Duration::from_secs(6)).await;
+    let_pass(Duration::from_secs(6), "the load runs before the next fault").await;
     kill_and_restart(&stack.deployment[1], Duration::ZERO).await;
     match load.finish().await {
         Ok(output) => print!("{output}"),
@@ -59,14 +55,14 @@ async fn an_api_server_fails_over_to_the_other_adapter() {
     let both = [&first, &second];
 
     let load = stack.plane.driver(&both, "load", &["--for=50s", "--within=4m", "--all-reads"]).unwrap();
-    load.wait_for("loading", TIMEOUT).await.unwrap();
+    load.wait_for("loading").await.unwrap();
     for adapter in stack.deployment.iter() {
-        sleep(Duration::from_secs(5)).await;
+        let_pass(Duration::from_secs(5), "the load runs before the next fault").await;
         adapter.kill_child("child").unwrap();
-        sleep(Duration::from_secs(5)).await;
+        let_pass(Duration::from_secs(5), "the load runs before the next fault").await;
         // Restart the adapter as for an upgrade: its clients fail over, and return.
         adapter.send(Signal::HangUp);
-        sleep(Duration::from_secs(14)).await;
+        let_pass(Duration::from_secs(14), "the load runs before the next fault").await;
     }
     match load.finish().await {
         Ok(output) => print!("{output}"),
@@ -78,9 +74,7 @@ async fn an_api_server_fails_over_to_the_other_adapter() {
 
 async fn kill_and_restart(adapter: &Adapter, pause: Duration) {
     adapter.kill9();
-    sleep(pause).await;
-    let begun = Instant::now();
+    let_pass(pause, "the length of the outage").await;
     adapter.start().unwrap();
     adapter.wait_ready().await.unwrap();
-    println!("{} was killed, and ready again {:.2} s after its start", adapter.name(), begun.elapsed().as_secs_f64());
 }

@@ -8,12 +8,11 @@ use std::time::Duration;
 use futures::{StreamExt, stream};
 use journal_client::ReadJournal;
 use local_cluster::kubernetes::{Component, ControlPlane, Programs};
-use local_cluster::{Running, repository};
+use local_cluster::{Running, eventually, let_pass, repository};
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
-use tokio::time::sleep;
 
-use crate::api::{Api, DEFINITIONS, Store, until, version_of, widgets};
+use crate::api::{Api, DEFINITIONS, Store, version_of, widgets};
 use crate::support::{Stack, adapters};
 
 const CONTROLLERS: &str = "--controllers=namespace-controller,garbage-collector-controller,deployment-controller,\
@@ -117,7 +116,7 @@ async fn a_claim_is_bound_to_its_retained_volume_again() {
     let spec = json!({ "accessModes": modes, "resources": { "requests": size } });
     let created = api.create(&claims, json!({ "metadata": { "name": "data" }, "spec": spec })).await.unwrap();
     let reaches = async |path: &str, phase: &str| {
-        until(phase, async || api.get(path).await.is_ok_and(|it| it["status"]["phase"] == phase)).await;
+        eventually(phase, async || api.get(path).await.is_ok_and(|it| it["status"]["phase"] == phase)).await.unwrap();
     };
     reaches(&claim, "Bound").await;
     cluster.delete(&claim).await;
@@ -150,7 +149,7 @@ async fn only_a_restart_makes_the_collector_forget_an_owner() {
     api.create(&all, widget("examined", Some(&owner))).await.unwrap();
     let before = cluster.objects("default").await;
     cluster.delete(&format!("{all}/owner")).await;
-    until("the dependents are gone", async || api.get(&all).await.unwrap()["items"] == json!([])).await;
+    eventually("the dependents are gone", async || api.get(&all).await.unwrap()["items"] == json!([])).await.unwrap();
 
     let (_, command) = cluster.plan("/registry/example.com/widgets/default/").await;
     let command = format!("{command} --check-after=15s");
@@ -193,15 +192,19 @@ async fn one_tenant_goes_back_while_the_other_watches() {
     acme.create(BUSY, map("new")).await.unwrap();
 
     let store = Store::of(&stack.deployment[0]);
-    until("the tenant's server has its lease", async || !store.versions("/acme/masterleases/").await.is_empty()).await;
+    eventually("the tenant's server has its lease", async || !store.versions("/acme/masterleases/").await.is_empty())
+        .await
+        .unwrap();
     assert!(cluster.tool(&command).finish().await.unwrap_err().contains("an API server still uses /acme/"));
     drop(server);
-    until("that lease has expired", async || store.versions("/acme/masterleases/").await.is_empty()).await;
+    eventually("that lease has expired", async || store.versions("/acme/masterleases/").await.is_empty())
+        .await
+        .unwrap();
     println!("{}", cluster.tool(&format!("{command} --check-after=1s")).finish().await.unwrap());
     let (server, acme) = start().await;
     assert_eq!(maps(&acme).await, before);
     let so_far = events.load(Ordering::Relaxed);
-    until("the watch goes on", async || events.load(Ordering::Relaxed) > so_far).await;
+    eventually("the watch goes on", async || events.load(Ordering::Relaxed) > so_far).await.unwrap();
     assert!(!watch.is_finished());
     watch.abort();
     drop(server);
@@ -231,15 +234,16 @@ impl Cluster {
         let versions = definition["spec"]["versions"].as_array_mut().unwrap();
         versions.push(json!({ "name": "v1beta1", "served": true, "storage": false, "schema": versions[0]["schema"] }));
         api.create(DEFINITIONS, definition).await.unwrap();
-        until("widgets are served", async || api.get(&path("widgets", "default")).await.is_ok()).await;
-        until("a write works", async || api.create(BUSY, json!({ "metadata": { "name": "busy" } })).await.is_ok())
-            .await;
+        eventually("widgets are served", async || api.get(&path("widgets", "default")).await.is_ok()).await.unwrap();
+        eventually("a write works", async || api.create(BUSY, json!({ "metadata": { "name": "busy" } })).await.is_ok())
+            .await
+            .unwrap();
         let client = api.clone();
         let writer = tokio::spawn(async move {
             for number in 0u64.. {
                 let patch = json!({ "metadata": { "annotations": { "number": number.to_string() } } });
                 client.patch(&format!("{BUSY}/busy"), patch).await.unwrap();
-                sleep(Duration::from_millis(100)).await;
+                let_pass(Duration::from_millis(100), "the pace of the load").await;
             }
         });
         let mut cluster = Cluster { writer, controllers: None, server, api, stack };
@@ -259,7 +263,7 @@ impl Cluster {
         let absent = json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "name": "none", "uid": "none" } });
         let all = path("widgets", "kube-system");
         self.api.create(&all, widget("garbage", Some(&absent))).await.unwrap();
-        until("garbage is collected", async || self.api.is_gone(&format!("{all}/garbage")).await).await;
+        eventually("garbage is collected", async || self.api.is_gone(&format!("{all}/garbage")).await).await.unwrap();
     }
 
     /// Creates a namespace with a Deployment, a Service, an encrypted Secret, and two widgets that own each other.
@@ -278,13 +282,17 @@ impl Cluster {
         self.api.patch(&format!("{}/hen", path("widgets", namespace)), widget("hen", Some(&egg))).await.unwrap();
         self.wait_for_pods(namespace).await;
         for (kind, name) in [("serviceaccounts", "default"), ("configmaps", "kube-root-ca.crt")] {
-            until(name, async || self.api.get(&format!("{}/{name}", path(kind, namespace))).await.is_ok()).await;
+            eventually(name, async || self.api.get(&format!("{}/{name}", path(kind, namespace))).await.is_ok())
+                .await
+                .unwrap();
         }
     }
 
     async fn wait_for_pods(&self, namespace: &str) {
         let pods = path("pods", namespace);
-        until("there are two Pods", async || self.api.get(&pods).await.unwrap()["items"][1].is_object()).await;
+        eventually("there are two Pods", async || self.api.get(&pods).await.unwrap()["items"][1].is_object())
+            .await
+            .unwrap();
     }
 
     /// The UID, the owners and the content of each object.
@@ -303,7 +311,7 @@ impl Cluster {
 
     async fn delete(&self, path: &str) {
         self.api.delete(path).await.unwrap();
-        until("the object is gone", async || self.api.is_gone(path).await).await;
+        eventually("the object is gone", async || self.api.is_gone(path).await).await.unwrap();
     }
 
     fn tool(&self, line: &str) -> Running {

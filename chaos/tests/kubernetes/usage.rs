@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
-use local_cluster::{get, run};
+use local_cluster::{PATIENCE, eventually, get, let_pass, run};
 use serde_json::{Value, json};
-use tokio::time::sleep;
 
-use crate::api::{Api, until};
-use crate::support::{Stack, TIMEOUT};
+use crate::api::Api;
+use crate::support::Stack;
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
@@ -16,14 +15,13 @@ pub async fn usage_names_the_culprit(stack: &Stack, api: &Api) {
     api.create("/api/v1/nodes", json!({ "metadata": { "name": "worker" } })).await.unwrap();
     let map = json!({ "metadata": { "name": "hot" }, "data": { "installed": "yes" } });
     api.create(&format!("{MAPS}?fieldManager=installer"), map).await.unwrap();
-    // Kubernetes records the times of field managers in whole seconds.
-    sleep(Duration::from_secs(1)).await;
+    let_pass(Duration::from_secs(1), "Kubernetes records the times of field managers in whole seconds").await;
     for number in 0..40 {
         let patch = json!({ "data": { "text": format!("{number:04}").repeat(250) } });
         api.patch(&format!("{MAPS}/hot?fieldManager=noisy-operator"), patch).await.unwrap();
     }
     // The last writer is not the culprit.
-    sleep(Duration::from_secs(1)).await;
+    let_pass(Duration::from_secs(1), "Kubernetes records the times of field managers in whole seconds").await;
     api.patch(&format!("{MAPS}/hot?fieldManager=kubectl-edit"), json!({ "data": { "note": "why?" } })).await.unwrap();
 
     let endpoint = stack.deployment[0].endpoint();
@@ -38,13 +36,14 @@ pub async fn usage_names_the_culprit(stack: &Stack, api: &Api) {
     assert_eq!(rows[row("/registry/minions/")][5], "nodes");
 
     // The API server renews its leases now and then, so two pages may show different moments.
-    let page = async |path| serde_json::from_str::<Value>(&get(endpoint, path, TIMEOUT).await.unwrap().body).unwrap();
+    let page = async |path| serde_json::from_str::<Value>(&get(endpoint, path, PATIENCE).await.unwrap().body).unwrap();
     let bytes = |totals: &Value| totals["bytes"].as_u64().unwrap();
-    until("`usage` and `partitions` have the same total", async || {
+    eventually("`usage` and `partitions` have the same total", async || {
         let (usage, capacity) = (page("/adapter/usage?prefix=/registry/").await, page("/adapter/capacity").await);
         let parts: u64 = usage["parts"].as_array().unwrap().iter().map(|part| bytes(&part["totals"])).sum();
         let partitions: u64 = capacity["partitions"].as_array().unwrap().iter().map(bytes).sum();
         parts + bytes(&usage["rest"]) + usage["outside_bytes"].as_u64().unwrap() == partitions
     })
-    .await;
+    .await
+    .unwrap();
 }

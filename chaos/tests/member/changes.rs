@@ -1,8 +1,8 @@
 //! Members are added, promoted, moved and removed while clients write.
 
 use journal_client::Change;
-use local_cluster::Deployment;
 use local_cluster::members::{Member, Program, stock};
+use local_cluster::{Deployment, let_pass};
 use proto::NodeId;
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::maintenance_client::MaintenanceClient;
@@ -24,7 +24,7 @@ async fn reset(leaving: &Member, id: u64, staying: &Member) {
     let ask = async {
         loop {
             let _ = try_remove(leaving, id).await;
-            tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+            let_pass(std::time::Duration::from_millis(100), "the pace of kubeadm's calls").await;
         }
     };
     let unlisted = staying.wait_until("without the member", async || is_unlisted(staying, id).await);

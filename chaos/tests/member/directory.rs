@@ -8,7 +8,7 @@ use local_cluster::{Deployment, Recorder, Signal, Workload};
 use proto::etcd::RangeRequest;
 use proto::etcd::kv_client::KvClient;
 
-use crate::operator::{join, list, status, wait_accepting, wait_for_voters};
+use crate::operator::{join, list, status, wait_for_voters};
 
 /// The name, size and time of change of each file. Stock etcd touches the directories to see whether it may write.
 fn files(member: &Member) -> String {
@@ -182,11 +182,11 @@ async fn force_new_cluster_keeps_what_only_the_store_holds() {
     let member = &members[0];
     members.record().check(&members).await.unwrap();
     // The member's node hangs until it is killed. The adapter uses the other nodes.
-    let node = member.child("node").unwrap().to_string();
-    assert!(Command::new("kill").args(["-STOP", &node]).status().unwrap().success());
+    let node = member.child("node").unwrap();
+    Signal::Stop.send_to(node);
     let written = Recorder::start(&members[..1], Workload::default()).check(&members[..1]).await.unwrap();
     // If the clients were failed over meanwhile, the adapter catches up before it takes them back.
-    wait_accepting(member).await;
+    status(member).await;
     member.send(Signal::Terminate);
     member.wait_end().await.unwrap();
     members[1..].iter().for_each(|lost| lost.wipe().unwrap());

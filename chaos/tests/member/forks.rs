@@ -2,13 +2,13 @@
 
 use std::process::Command;
 
-use local_cluster::{Deployment, run};
+use local_cluster::{Deployment, Timers, run};
 
 use crate::operator::*;
 
 #[tokio::test]
 async fn a_member_with_the_first_history_reports_the_fork_and_keeps_its_data() {
-    let members = Deployment::members(3).start().await.unwrap();
+    let members = Deployment::members(3).timers(Timers::Short).start().await.unwrap();
     let [holder, others @ ..] = &members[..] else { unreachable!() };
     let put = async |number: usize, key: &str| {
         let member = &members[number];

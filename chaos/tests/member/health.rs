@@ -43,37 +43,24 @@ async fn a_member_without_a_vote_serves_but_is_not_ready() {
     let (member, other, writer) = (&members[0], &members[1], members.record());
     let (id, other_id) = (listed_id(member).await, listed_id(other).await);
 
-    let node = member.child("node").unwrap().to_string();
-    run("kill", &["-STOP", &node]);
+    let node = member.child("node").unwrap();
+    Signal::Stop.send_to(node);
     wait_without_vote(member, "node-down").await;
     other.wait_ready().await.unwrap();
-    run("kill", &["-CONT", &node]);
+    Signal::Continue.send_to(node);
     member.wait_ready().await.unwrap();
 
-    // The directory is put back from a copy. Only a leader that has seen the lost entries acknowledged detects that, so
-    // repeat it if an election came between.
+    // The directory is put back from a copy. Only a leader that has seen the lost entries acknowledged detects that.
+    // The member follows after its restart, so its later stops move no leadership.
     let (data, copy) = (member.data_dir().display().to_string(), members.path("copy"));
     member.stop().await.unwrap();
     run("cp", &["-a", &data, &copy]);
-    let mut is_quarantined = false;
-    for _ in 0..5 {
-        writer.wait_for_write(other).await.unwrap();
-        member.restart().await.unwrap();
-        member.stop().await.unwrap();
-        member.wipe().unwrap();
-        run("cp", &["-a", &copy, &data]);
-        member.start().unwrap();
-        let has_settled = async || {
-            let Some(status) = node_status(member).await else { return false };
-            is_quarantined = status.troubles.concat().contains("node-quarantined");
-            is_quarantined || status.ready
-        };
-        member.wait_until("quarantined or ready", has_settled).await.unwrap();
-        if is_quarantined {
-            break;
-        }
-    }
-    assert!(is_quarantined, "the loss of entries was never detected");
+    writer.wait_for_write(other).await.unwrap();
+    member.restart().await.unwrap();
+    member.stop().await.unwrap();
+    member.wipe().unwrap();
+    run("cp", &["-a", &copy, &data]);
+    member.start().unwrap();
     let advice = wait_without_vote(member, "node-quarantined").await;
     assert!(advice.ends_with("remove this member and add it again"), "{advice}");
     let is_refused = async || try_remove(other, other_id).await.unwrap_err().message().ends_with("unhealthy cluster");
@@ -93,12 +80,12 @@ async fn a_member_without_a_vote_serves_but_is_not_ready() {
     member.wait_until("catching up", async || received().await.is_some_and(|it| it.1 > 1)).await.unwrap();
     let (node_id, durable) = received().await.unwrap();
     member.kill9();
-    let nodes = [1, 2].map(|other| members[other].child("node").unwrap().to_string());
-    run("kill", &["-STOP", &nodes[0], &nodes[1]]);
+    let nodes = [1, 2].map(|other| members[other].child("node").unwrap());
+    nodes.iter().for_each(|node| Signal::Stop.send_to(*node));
     member.start().unwrap();
     let has_kept = async || received().await.is_some_and(|it| it.0 == node_id && it.1 >= durable);
     member.wait_until("holding its entries", has_kept).await.unwrap();
-    run("kill", &["-CONT", &nodes[0], &nodes[1]]);
+    nodes.iter().for_each(|node| Signal::Continue.send_to(*node));
     member.wait_ready().await.unwrap();
     let node = node_status(member).await.unwrap();
     assert!(node.groups.iter().all(|group| group.voters.contains(&node.node_id)), "ready without a vote: {node:?}");
@@ -110,13 +97,12 @@ async fn a_member_without_a_vote_serves_but_is_not_ready() {
 async fn the_node_of_a_frozen_supervisor_stops_leading() {
     let members = Deployment::members(3).start().await.unwrap();
     let (frozen, other, writer) = (&members[0], &members[1], members.record());
-    wait_accepting(frozen).await;
     let (admin, node) = (journal(frozen), node_status(frozen).await.unwrap());
     for group in &node.groups {
         let moved = async || admin.transfer_leader(group.id(), Some(proto::NodeId(node.node_id))).await.is_ok();
         frozen.wait_until("leading", moved).await.unwrap();
     }
-    run("kill", &["-STOP", &frozen.pid().unwrap().to_string()]);
+    Signal::Stop.send_to(frozen.pid().unwrap());
     other.restart().await.unwrap();
     wait_without_vote(frozen, "supervisor-hangs").await;
     let is_led =
@@ -130,12 +116,11 @@ async fn the_node_of_a_frozen_supervisor_stops_leading() {
 #[tokio::test]
 async fn the_clients_of_a_frozen_adapter_fail_over() {
     let members = Deployment::members(2).start().await.unwrap();
-    wait_accepting(&members[0]).await;
     let (member, writer) = (&members[0], Recorder::start(&members[..1], Workload::default()));
     let has_standby = async || member.page("/metrics").await.unwrap().body.contains("adapter_standby_adapters 1\n");
     member.wait_until("knowing its standby adapter", has_standby).await.unwrap();
     writer.wait_for_write(member).await.unwrap();
-    run("kill", &["-STOP", &member.child("child").unwrap().to_string()]);
+    Signal::Stop.send_to(member.child("child").unwrap());
     member.wait_log("the adapter is killed: it is frozen").await.unwrap();
     member.wait_ready().await.unwrap();
     let written = writer.check(&members[..1]).await.unwrap();
@@ -156,18 +141,18 @@ async fn a_stopping_member_keeps_no_client_waiting() {
     let members = Deployment::members(1).variable("ETCD_ARCHIVE", archive.path().to_str().unwrap());
     let members = members.start().await.unwrap();
     let member = &members[0];
-    let [archiver, node] = ["archiver", "node"].map(|child| member.child(child).unwrap().to_string());
-    run("kill", &["-STOP", &archiver]);
+    let [archiver, node] = ["archiver", "node"].map(|child| member.child(child).unwrap());
+    Signal::Stop.send_to(archiver);
     member.send(Signal::Terminate);
     let is_stopping = async || member.page("/readyz").await.is_ok_and(|page| page.body.contains("failed: stopping"));
     member.wait_until("unready", is_stopping).await.unwrap();
     member.client().put("while", "the archiver writes").await.unwrap();
 
-    run("kill", &["-STOP", &node]);
-    run("kill", &["-CONT", &archiver]);
+    Signal::Stop.send_to(node);
+    Signal::Continue.send_to(archiver);
     let refuses = async || tokio::net::TcpStream::connect(member.endpoint()).await.is_err();
     member.wait_until("refusing clients", refuses).await.unwrap();
-    run("kill", &["-CONT", &node]);
+    Signal::Continue.send_to(node);
     assert!(member.wait_end().await.unwrap().success());
     assert!(member.log_text().contains("the node has stopped"), "{}", member.log_end());
 }

@@ -5,13 +5,13 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::Command;
 
 use local_cluster::members::{Engine, Member, Program, Stock, stock};
-use local_cluster::{Deployment, TIMEOUT};
+use local_cluster::{Deployment, PATIENCE};
 use proto::etcd::auth_client::AuthClient;
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::{AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, AuthenticateRequest, RangeRequest};
 use tonic::{Code, Request};
 
-use crate::operator::{list, listed_id, remove, wait_accepting, wait_for_voters};
+use crate::operator::{list, listed_id, remove, wait_for_voters};
 
 const INITIAL_FLAGS: [&str; 3] = ["initial-advertise-peer-urls", "initial-cluster", "initial-cluster-state"];
 
@@ -99,7 +99,7 @@ async fn stock_etcd_refuses_a_token_of_the_journal_at_once() {
         log_in(&members[0]).await;
         let mut read = Request::new(RangeRequest { key: "key".into(), ..Default::default() });
         read.metadata_mut().insert("token", token.parse().unwrap());
-        let answer = tokio::time::timeout(TIMEOUT, KvClient::new(members[0].channel()).range(read)).await;
+        let answer = tokio::time::timeout(PATIENCE, KvClient::new(members[0].channel()).range(read)).await;
         let error = answer.expect("etcd holds the request").unwrap_err();
         assert_eq!((error.code(), error.message()), (Code::Unauthenticated, "etcdserver: invalid auth token"));
     }
@@ -187,7 +187,6 @@ async fn a_members_quota_holds_for_writes_through_others() {
     let members = Deployment::members(2).prepare().await.unwrap();
     members[0].set_flag("quota-backend-bytes", "65536");
     members.start().await.unwrap();
-    wait_accepting(&members[1]).await;
     members.client(1).put("large", vec![0; 70_000]).await.unwrap();
     let has_alarm = async || members[1].page("/health").await.is_ok_and(|page| page.body.contains("NOSPACE"));
     members[1].wait_until("showing the alarm", has_alarm).await.unwrap();

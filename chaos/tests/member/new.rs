@@ -7,11 +7,11 @@ use std::sync::Arc;
 use journal_client::tls::Identity;
 use journal_client::{Cluster, Settings, TcpConnector, Tls};
 use local_cluster::members::{Member, Program};
-use local_cluster::{CertificateFiles, Deployment, TIMEOUT, certificate_files};
+use local_cluster::{CertificateFiles, Deployment, PATIENCE, certificate_files};
 use proto::etcd::maintenance_client::MaintenanceClient;
 use proto::etcd::{AlarmRequest, MemberListRequest, StatusRequest};
 
-use crate::operator::{cluster, id_of, list, node_status, wait_accepting, wait_for_voters};
+use crate::operator::{cluster, id_of, list, node_status, wait_for_voters};
 
 #[tokio::test]
 async fn three_members_form_and_outlive_the_loss_of_one() {
@@ -40,7 +40,6 @@ async fn three_members_form_and_outlive_the_loss_of_one() {
 async fn mt_1_another_member_serves_the_clients_but_not_the_status() {
     for setup in [Deployment::members(2), Deployment::members(2).tls()] {
         let members = setup.start().await.unwrap();
-        wait_accepting(&members[0]).await;
         let (member, writer) = (&members[0], members.record());
         writer.wait_for_write(member).await.unwrap();
         let has_standby =
@@ -154,7 +153,7 @@ async fn systemd_is_notified_and_the_adapter_stops_before_the_node() {
     let members = Deployment::members(1).prepare().await.unwrap();
     let (member, path) = (&members[0], members.dir().join("notify"));
     let socket = UnixDatagram::bind(&path).unwrap();
-    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+    socket.set_read_timeout(Some(PATIENCE)).unwrap();
     let next = || {
         let mut message = [0; 64];
         loop {

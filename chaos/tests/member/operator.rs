@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use journal_client::tls::Identity;
-use journal_client::{Admin, Cluster, NodeStatus, Settings, TcpConnector, Tls};
+use journal_client::{Admin, Cluster, NodeStatus, TcpConnector, Tls};
 use local_cluster::members::{Member, Program};
-use local_cluster::{CertificateFiles, Channel, Deployment, Recorder};
+use local_cluster::{CertificateFiles, Channel, Deployment, Recorder, Timers};
 use proto::etcd::cluster_client::ClusterClient;
 use proto::etcd::maintenance_client::MaintenanceClient;
 use proto::etcd::{self, *};
@@ -22,19 +22,7 @@ pub async fn list(at: &Member) -> Result<Vec<etcd::Member>, Status> {
 
 /// Waits for the status, because it is refused while another member serves this member's clients.
 pub async fn status(at: &Member) -> StatusResponse {
-    let mut status = None;
-    let answers = async || {
-        status = try_status(at).await;
-        status.is_some()
-    };
-    at.wait_until("answering for itself", answers).await.unwrap();
-    status.unwrap()
-}
-
-/// Waits until the member's own adapter accepts its clients. `/readyz` passes a moment before the supervisor orders
-/// that, and until then a standby adapter gets the clients.
-pub async fn wait_accepting(member: &Member) {
-    status(member).await;
+    at.wait_until("answering for itself", async || try_status(at).await).await.unwrap()
 }
 
 pub async fn try_status(at: &Member) -> Option<StatusResponse> {
@@ -43,13 +31,8 @@ pub async fn try_status(at: &Member) -> Option<StatusResponse> {
 
 /// The member's record, once `at` can list it.
 pub async fn record_of(member: &Member, at: &Member) -> Option<etcd::Member> {
-    let mut listed = None;
-    let is_listed = async || {
-        listed = list(at).await.ok();
-        listed.is_some()
-    };
-    at.wait_until("listing the members", is_listed).await.unwrap();
-    listed?.into_iter().find(|listed| listed.peer_ur_ls == [member.peer_url()])
+    let listed = at.wait_until("listing the members", async || list(at).await).await.unwrap();
+    listed.into_iter().find(|listed| listed.peer_ur_ls == [member.peer_url()])
 }
 
 pub async fn id_of(member: &Member) -> u64 {
@@ -118,7 +101,7 @@ pub fn journal(at: &Member) -> Admin {
         Tls { ca, identity: Some(Identity { cert, key }), server_name: None }
     });
     let connector = Arc::new(TcpConnector::new(tls, false).unwrap());
-    Cluster::new([at.peer_endpoint().to_string()], connector, Settings::default()).unwrap().admin()
+    Cluster::new([at.peer_endpoint().to_string()], connector, Timers::Calm.client_settings()).unwrap().admin()
 }
 
 pub async fn node_status(at: &Member) -> Option<NodeStatus> {

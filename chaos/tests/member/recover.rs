@@ -1,12 +1,10 @@
 //! The worst day of members: `recover` names the furthest copy, and `--force-new-cluster` continues it.
 
 use std::process::Command;
-use std::time::Duration;
 
 use local_cluster::members::Member;
-use local_cluster::{Deployment, Recorder, Running, Workload, Written};
+use local_cluster::{Deployment, Recorder, Running, Signal, Timers, Workload, Written};
 use proto::NodeId;
-use tokio::time::timeout;
 
 use crate::operator::*;
 
@@ -43,7 +41,7 @@ async fn force(member: &Member) {
 /// Of four members, `m0` is behind, and `m2` and `m3` are lost.
 #[tokio::test]
 async fn recover_names_the_furthest_copy_and_changes_nothing() {
-    let members = Deployment::members(4).prepare().await.unwrap();
+    let members = Deployment::members(4).timers(Timers::Short).prepare().await.unwrap();
     let (archive, [behind, furthest]) = (members.path("archive"), [&members[0], &members[1]]);
     std::fs::create_dir(&archive).unwrap();
     members.set_variable("ETCD_ARCHIVE", &archive);
@@ -78,7 +76,7 @@ async fn recover_names_the_furthest_copy_and_changes_nothing() {
     assert_eq!(node_status(furthest).await.unwrap().members.len(), 4);
 
     // The adapter's answer does not speak for its node, which may hold more.
-    assert!(succeeds("kill", &["-STOP", &furthest.child("node").unwrap().to_string()]));
+    Signal::Stop.send_to(furthest.child("node").unwrap());
     recover(&members, &["--gone", "m2,m3"]).wait_printed("the node of the member m1 is silent").await.unwrap();
 
     // The archive makes up for the loss of that member, too.
@@ -93,41 +91,37 @@ async fn a_deposed_leaders_write_reuses_no_revision() {
     let members = Deployment::members(3).start().await.unwrap();
     let (deposed, others) = (&members[0], &members[1..]);
     let log = deposed.data_dir().join("member/journal").display().to_string();
-    // Repeat this if the leader gives up before the put arrives.
-    let has_appended = async || {
+    let leads = async || {
         let node = node_status(deposed).await.unwrap();
         for group in &node.groups {
             let _ = journal(deposed).transfer_leader(group.id(), Some(NodeId(node.node_id))).await;
         }
-        let _ = deposed.client().put("key", "old").await;
-        let nodes = [0, 1].map(|other| others[other].child("node").unwrap().to_string());
-        assert!(succeeds("kill", &["-STOP", &nodes[0], &nodes[1]]));
-        let value = format!("unacknowledged-{}", rand::random::<u64>());
-        let _ = timeout(Duration::from_secs(2), deposed.client().put("key", value.clone())).await;
-        succeeds("grep", &["-rqF", &value, &log]) || !succeeds("kill", &["-CONT", &nodes[0], &nodes[1]])
+        node.groups.iter().all(|group| group.leads())
     };
+    deposed.wait_until("leading", leads).await.unwrap();
+    deposed.client().put("key", "old").await.unwrap();
+    others.iter().for_each(|other| Signal::Stop.send_to(other.child("node").unwrap()));
+    let mut client = deposed.client();
+    tokio::spawn(async move { client.put("key", "unacknowledged").await });
+    let has_appended = async || succeeds("grep", &["-rqF", "unacknowledged", &log]);
     deposed.wait_until("holding an unacknowledged put", has_appended).await.unwrap();
     members.iter().for_each(Member::kill9);
 
     others.iter().for_each(|other| other.start().unwrap());
-    let mut acknowledged = None;
-    let put = async || {
-        acknowledged = others[0].client().put("key", "acknowledged").await.ok();
-        acknowledged.is_some()
-    };
-    others[0].wait_until("acknowledging a put", put).await.unwrap();
+    let put = async || others[0].client().put("key", "acknowledged").await;
+    let acknowledged = others[0].wait_until("acknowledging a put", put).await.unwrap();
     others.iter().for_each(|lost| lost.wipe().unwrap());
 
     force(deposed).await;
     let (value, revision) = deposed.client().get("key").await.unwrap().unwrap();
     assert!(value.starts_with(b"unacknowledged"), "{value:?}");
-    assert!(revision > acknowledged.unwrap(), "revision {revision} has two meanings");
+    assert!(revision > acknowledged, "revision {revision} has two meanings");
 }
 
 /// `m0` and `m1` acknowledge writes. Then `m1` returns from an earlier image, and forms a majority with `m2`.
 #[tokio::test]
 async fn a_fork_is_shown_and_the_chosen_history_continues() {
-    let members = Deployment::members(3).start().await.unwrap();
+    let members = Deployment::members(3).timers(Timers::Short).start().await.unwrap();
     let (honest, returned, others) = (&members[0], &members[1], &members[1..]);
     let (data, image) = (returned.data_dir().display().to_string(), members.path("image"));
     write(&members).await;

@@ -3,11 +3,11 @@
 use std::process::Command;
 use std::time::Duration;
 
-use local_cluster::Deployment;
 use local_cluster::members::{Engine, Member, Program, Stock, stock};
+use local_cluster::{Deployment, let_pass};
 use proto::etcd::MemberRemoveRequest;
 use proto::etcd::cluster_client::ClusterClient;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 /// Stock etcd. Our program finds no `etcd.stock` beside it.
 async fn without_a_child(stock: Stock, count: usize) -> Deployment {
@@ -96,7 +96,7 @@ async fn a_takeover_may_be_killed_at_any_time() {
         let deadline = Instant::now() + delay;
         // The last round is killed as soon as the guard file is there.
         while Instant::now() < deadline && dir.join("snap").is_dir() {
-            sleep(Duration::from_millis(1)).await;
+            let_pass(Duration::from_millis(1), "the kill must come within a millisecond of its moment").await;
         }
         member.kill9();
         (delay, rounds) = (delay * 2 + Duration::from_millis(10), rounds + 1);

@@ -4,14 +4,14 @@ use std::io::Write;
 use std::process::{Command, Stdio};
 
 use etcd_replica::partitions::{KUBERNETES_KEY, TABLE_KEY};
-use local_cluster::{Adapter, Client, Deployment, get, sibling_program};
+use local_cluster::{Adapter, Client, Deployment, PATIENCE, eventually, get, sibling_program};
 use proto::etcd::auth_client::AuthClient;
 use proto::etcd::lease_client::LeaseClient;
 use proto::etcd::{
     AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, AuthenticateRequest, LeaseGrantRequest,
 };
 
-use crate::support::{TIMEOUT, metric_value, wait_until};
+use crate::support::metric_value;
 
 /// Runs a subcommand. Returns its output if it succeeds, and its error message otherwise.
 fn run_with(adapter: &Adapter, args: &str, input: &str) -> Result<String, String> {
@@ -78,7 +78,9 @@ async fn a_negative_default_quota_is_shown_as_no_limit() {
     let adapter = &deployment[0];
     run(adapter, "partitions put acme default /acme/").unwrap();
     let is_shown = |line: &str| line.ends_with(" acme") && line.contains("no limit");
-    wait_until("the partition is shown", async || run(adapter, "partitions").unwrap().lines().any(is_shown)).await;
+    eventually("the partition is shown", async || run(adapter, "partitions").unwrap().lines().any(is_shown))
+        .await
+        .unwrap();
     assert_has(&run(adapter, "tier").unwrap(), "No tier is set.");
     deployment.stop().await.unwrap();
 }
@@ -96,11 +98,12 @@ async fn a_tier_is_set_for_all_adapters_and_skips_none_silently() {
     assert_has(&run(first, "partitions reset").unwrap_err(), "no built-in table");
     run(first, "tier set small").unwrap();
     assert_eq!(stored(&mut client).await.unwrap(), format!("tier small\n{table}"));
-    wait_until("the other adapter has the tier", async || {
-        let page = get(second.metrics_endpoint(), "/metrics", TIMEOUT).await.unwrap();
+    eventually("the other adapter has the tier", async || {
+        let page = get(second.metrics_endpoint(), "/metrics", PATIENCE).await.unwrap();
         page.body.contains(r#"adapter_tier_usage_ratio{tier="small",dimension="apply"}"#)
     })
-    .await;
+    .await
+    .unwrap();
     assert_has(&run(second, "tier").unwrap(), "The tier is small.");
     run(first, "partitions reset").unwrap();
     assert_eq!(stored(&mut client).await.unwrap(), "tier small\n");
@@ -133,7 +136,7 @@ async fn too_many_watchers_raise_the_warning_and_refuse_the_tier() {
         assert!(responses.message().await.unwrap().unwrap().created);
     }
     let warns = async || metric_value(adapter, r#"adapter_trouble{trouble="tier-usage"}"#).await == 1;
-    wait_until("the adapter warns", warns).await;
+    eventually("the adapter warns", warns).await.unwrap();
     assert_has(&run(adapter, "tier set small").unwrap_err(), "of the tier's watchers are in use");
 }
 
@@ -161,7 +164,7 @@ async fn with_authentication_only_root_sees_partitions_and_usage() {
     assert_has(&run(adapter, "usage / --user=alice:secret").unwrap_err(), "role root");
     assert_has(&run(adapter, "usage / --user=root:secret").unwrap(), "/etcd-adapter/");
     for page in ["/adapter/usage", "/adapter/capacity", "/adapter/hash"] {
-        assert_eq!(get(adapter.endpoint(), page, TIMEOUT).await.unwrap().status, 403);
+        assert_eq!(get(adapter.endpoint(), page, PATIENCE).await.unwrap().status, 403);
     }
     deployment.stop().await.unwrap();
 }

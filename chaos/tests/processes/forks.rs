@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use local_cluster::{Adapter, Deployment, Node, Options, Running, Signal, run};
+use local_cluster::{Adapter, Deployment, Node, Options, Running, Signal, Timers, eventually, let_pass, run};
 
-use crate::support::{put, serves, wait_archiver_metric, wait_until};
+use crate::support::{put, serves, wait_archiver_metric};
 
 async fn start(adapters: usize) -> Deployment {
     let flags = ["--segment-size=4MiB", "--entry-max=2MiB", "--replace-after=5s"].map(String::from).into();
-    let options = Options { nodes: Some(3), flags, ..Options::default() };
+    let options = Options { nodes: Some(3), flags, timers: Timers::Short, ..Options::default() };
     Deployment::separate(adapters).nodes(options).start().await.unwrap()
 }
 
@@ -45,7 +45,7 @@ fn tool(deployment: &Deployment, args: &[&str]) -> Result<String, String> {
 async fn wait_archived(deployment: &Deployment, keys: usize) {
     let args = ["restore", "--from", &deployment.archive(), "--file=unused", "--dry-run"];
     let has_keys = async || tool(deployment, &args).is_ok_and(|printed| printed.contains(&format!(" {keys} keys")));
-    wait_until(&format!("the archive has {keys} keys"), has_keys).await;
+    eventually(&format!("the archive has {keys} keys"), has_keys).await.unwrap();
 }
 
 fn recover(deployment: &Deployment, flags: &[&str]) -> Result<String, String> {
@@ -72,7 +72,7 @@ async fn assert_node_forked(node: &Node) {
         node.ready().await.is_err_and(|why| why.contains("do not wipe it") && why.contains("forked"))
             && node.page("/metrics").await.is_ok_and(|page| is_only_fork(&page.body))
     };
-    wait_until("the node reports the fork", reports).await;
+    eventually("the node reports the fork", reports).await.unwrap();
 }
 
 fn has_entry(dir: &Path, prefix: &str) -> bool {
@@ -166,40 +166,30 @@ async fn a_node_that_has_lost_entries_heals_but_only_beside_a_majority() {
     let deployment = start(1).await;
     let (adapter, cluster) = (&deployment[0], deployment.cluster());
     let journal = cluster.client().unwrap().journal(&"kubernetes".parse().unwrap()).await.unwrap().id();
-    // Only a leader that has seen the lost entries acknowledged detects the loss, so repeat if an election came
-    // between.
-    for attempt in 0.. {
-        assert!(attempt < 5, "the loss of entries was never detected");
-        let leader = cluster.leader_of(journal).await.unwrap();
-        let (number, third) = ((leader + 1) % 3, cluster.node((leader + 2) % 3));
-        let (node, old) = (cluster.node(number), cluster.status(number).await.unwrap().node_id);
-        take_images(std::slice::from_ref(node));
-        // This write needs the node's acknowledgement.
-        third.pause();
-        put(adapter, "late").await;
-        third.resume();
-        node.kill9();
-        put(adapter, "later").await;
-        start_from_image(node);
-        let mut is_quarantined = false;
-        let has_settled = async || {
-            let ready = node.ready().await;
-            is_quarantined = ready.as_ref().is_err_and(|why| why.contains("do not wipe it"));
-            is_quarantined || ready.is_ok()
-        };
-        wait_until("the node is quarantined or ready", has_settled).await;
-        if !is_quarantined {
-            continue;
-        }
-        third.kill9();
-        // This is longer than `replace-after`.
-        tokio::time::sleep(Duration::from_secs(8)).await;
-        assert!(!has_entry(&node.dir(), "retired"), "{}", node.log_end());
-        third.start().unwrap();
-        let has_healed = async || cluster.status(number).await.is_ok_and(|it| it.node_id != old && it.ready);
-        wait_until("the node votes under a new id", has_healed).await;
-        assert!(has_entry(&node.dir(), "retired"));
-        third.kill9();
-        return serves(adapter, &["late", "later"], &[]).await;
-    }
+    // Only a leader that has seen the lost entries acknowledged detects the loss, so the node is a follower.
+    let leader = cluster.leader_of(journal).await.unwrap();
+    let number = (leader + 1) % 3;
+    let node = cluster.node(number);
+    let third = cluster.node((leader + 2) % 3);
+    let old = cluster.status(number).await.unwrap().node_id;
+    take_images(std::slice::from_ref(node));
+    // This write needs the node's acknowledgement.
+    third.pause();
+    put(adapter, "late").await;
+    third.resume();
+    node.kill9();
+    put(adapter, "later").await;
+    start_from_image(node);
+    let is_quarantined = async || node.ready().await.is_err_and(|why| why.contains("do not wipe it"));
+    eventually("the node is quarantined", is_quarantined).await.unwrap();
+
+    third.kill9();
+    let_pass(Duration::from_secs(11), "longer than `replace-after`, and than two election timeouts").await;
+    assert!(!has_entry(&node.dir(), "retired"), "{}", node.log_end());
+    third.start().unwrap();
+    let has_healed = async || cluster.status(number).await.is_ok_and(|it| it.node_id != old && it.ready);
+    eventually("the node votes under a new id", has_healed).await.unwrap();
+    assert!(has_entry(&node.dir(), "retired"));
+    third.kill9();
+    serves(adapter, &["late", "later"], &[]).await;
 }

@@ -3,18 +3,17 @@
 
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
 use etcd_replica::boot::{Directory, read_stopped};
 use etcd_replica::env::DataDirectory;
-use local_cluster::{Adapter, Deployment, Options, run};
+use local_cluster::{Adapter, Deployment, Options, PATIENCE, eventually, run};
 use proto::etcd::auth_client::AuthClient;
 use proto::etcd::cluster_client::ClusterClient;
 use proto::etcd::maintenance_client::MaintenanceClient;
 use proto::etcd::*;
 use tonic::{Code, Request, Status};
 
-use crate::support::{TIMEOUT, metric_value, wait_until};
+use crate::support::metric_value;
 
 const VALUE: &str = "a value that only one store still holds";
 
@@ -31,12 +30,13 @@ async fn page(adapter: &Adapter, path: &str) -> String {
 
 /// Waits until `/readyz` fails with this trouble and this advice.
 async fn wait_unready(adapter: &Adapter, trouble: &str, advice: &str) {
-    wait_until(&format!("{} reports {trouble} and {advice}", adapter.name()), async || {
+    eventually(&format!("{} reports {trouble} and {advice}", adapter.name()), async || {
         let page = page(adapter, "/readyz").await;
         assert!(adapter.runs(), "{}", adapter.log_end());
         page.contains(&format!("failed: {trouble}: ")) && page.contains(advice)
     })
-    .await;
+    .await
+    .unwrap();
 }
 
 fn with_token<T>(message: T, token: &str) -> Request<T> {
@@ -48,7 +48,7 @@ fn with_token<T>(message: T, token: &str) -> Request<T> {
 async fn log_in(adapter: &Adapter, password: &str) -> Result<String, Status> {
     let request = AuthenticateRequest { name: "root".into(), password: password.into() };
     let mut auth = AuthClient::new(adapter.client().channel);
-    let answer = tokio::time::timeout(TIMEOUT, auth.authenticate(request)).await.expect("the adapter must answer");
+    let answer = tokio::time::timeout(PATIENCE, auth.authenticate(request)).await.expect("the adapter must answer");
     Ok(answer?.into_inner().token)
 }
 
@@ -85,9 +85,13 @@ async fn the_last_copy_is_kept_and_handed_out_after_all_disks_are_lost() {
     auth.auth_enable(AuthEnableRequest {}).await.unwrap();
 
     cluster.node(0).kill9();
-    wait_until("the adapter has no journal", async || page(adapter, "/metrics").await.contains("\"no-journal\"")).await;
+    eventually("the adapter has no journal", async || page(adapter, "/metrics").await.contains("\"no-journal\""))
+        .await
+        .unwrap();
     assert_snapshot_for_root_only(adapter).await;
-    wait_until("the store is flushed", async || metric_value(adapter, "adapter_flushed_position").await > 1).await;
+    eventually("the store is flushed", async || metric_value(adapter, "adapter_flushed_position").await > 1)
+        .await
+        .unwrap();
 
     adapter.kill9();
     cluster.node(0).wipe().unwrap();
@@ -144,7 +148,7 @@ async fn an_adapter_without_its_store_refuses_an_older_journal() {
     let mut restore = Command::new(local_cluster::sibling_program("etcd-adapter").unwrap());
     restore.args(["restore", "--replace", "--from", &adapter.client_url()]);
     assert!(restore.env("JOURNAL_ENDPOINTS", node.endpoint().to_string()).status().unwrap().success());
-    wait_until("the adapter has followed", async || adapter.client().put("key", "new").await.is_ok()).await;
+    eventually("the adapter has followed", async || adapter.client().put("key", "new").await.is_ok()).await.unwrap();
 
     adapter.wipe().unwrap();
     change_volume(&new, Some(&old));
@@ -161,14 +165,8 @@ fn restore(snapshot: &str, onto: &Deployment) {
 
 /// Waits until the adapter accepts a write with a revision above `above`. Returns that revision.
 async fn wait_raised(adapter: &Adapter, above: i64) -> i64 {
-    let mut revision = 0;
-    wait_until(&format!("{} serves the replacement", adapter.name()), async || {
-        let put = tokio::time::timeout(Duration::from_secs(2), adapter.client().put("probe", "x")).await;
-        revision = put.ok().and_then(Result::ok).unwrap_or(0);
-        revision > above
-    })
-    .await;
-    revision
+    let is_raised = async || adapter.client().put("probe", "x").await.ok().filter(|revision| *revision > above);
+    eventually(&format!("{} serves the replacement", adapter.name()), is_raised).await.unwrap()
 }
 
 #[tokio::test]
@@ -184,11 +182,11 @@ async fn adapters_follow_a_replacement_and_never_go_back() {
     let snapshot = deployment.path("snapshot.db");
     run(&mut deployment.tool("etcd-adapter", &["restore", "--from", &running.client_url(), "--file", &snapshot]))
         .unwrap();
-    wait_until("the adapter writes again", async || running.client().put("late", VALUE).await.is_ok()).await;
+    eventually("the adapter writes again", async || running.client().put("late", VALUE).await.is_ok()).await.unwrap();
     let (_, late) = running.client().get("late").await.unwrap().unwrap();
     let in_use = read_stopped(&running.data_dir()).map(drop).unwrap_err();
     assert!(format!("{in_use:#}").contains("an adapter runs"), "{in_use:#}");
-    wait_until("the other adapter reads", async || forgotten.client().get("late").await.is_ok()).await;
+    eventually("the other adapter reads", async || forgotten.client().get("late").await.is_ok()).await.unwrap();
     forgotten.stop().await.unwrap();
     old.node(0).kill9();
 
@@ -226,9 +224,8 @@ async fn adapters_follow_a_replacement_and_never_go_back() {
 async fn a_removed_member_leaves_its_data_directory_empty() {
     let deployment = Deployment::separate(2).nodes(one_node()).start().await.unwrap();
     let removed = &deployment[1];
-    let status = async || MaintenanceClient::new(removed.channel()).status(StatusRequest {}).await;
-    removed.wait_until("answering for itself", async || status().await.is_ok()).await.unwrap();
-    let id = status().await.unwrap().into_inner().header.unwrap().member_id;
+    let status = MaintenanceClient::new(removed.channel()).status(StatusRequest {}).await.unwrap();
+    let id = status.into_inner().header.unwrap().member_id;
     ClusterClient::new(deployment.client(0).channel).member_remove(MemberRemoveRequest { id }).await.unwrap();
     for is_restarted in [false, true] {
         if is_restarted {

@@ -5,11 +5,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use journal_client::ReadJournal;
-use local_cluster::{Client, Deployment, run};
+use local_cluster::{Client, Deployment, eventually, run};
 use proto::Position;
 use proto::etcd::RangeRequest;
-
-use crate::support::wait_until;
 
 /// The test trims the old journal first. The node therefore lacks the early entries, and the recovery
 /// must start from a checkpoint in its directory. Existing keys keep their revisions, and new writes
@@ -34,19 +32,21 @@ async fn a_recovered_journal_keeps_all_revisions() {
     // Write until the old journal is trimmed. That may take three checkpoints, each up to 15 seconds after the one
     // before, so wait in two steps.
     for start in [1, 100] {
-        wait_until("the journal is trimmed", async || {
+        eventually("the journal is trimmed", async || {
             client.put("filler", vec![0_u8; 8 << 10]).await.unwrap();
             journal.describe().await.unwrap().start > Position(start)
         })
-        .await;
+        .await
+        .unwrap();
     }
     let old_cluster_id = cluster_id(&mut client).await;
     lost[0].kill9();
     let tail = journal.check_tail().await.unwrap().tail;
-    wait_until("the remaining node has all entries", async || {
+    eventually("the remaining node has all entries", async || {
         cluster.status(2).await.unwrap().group(journal.id()).is_some_and(|group| group.durable >= tail.0)
     })
-    .await;
+    .await
+    .unwrap();
     cluster.nodes().iter().for_each(|node| node.kill9());
 
     let mut new = Deployment::separate(0).start().await.unwrap();

@@ -3,6 +3,8 @@
 
 // `unwrap` is the clearest way for a test to fail.
 #![allow(clippy::unwrap_used)]
+// These tests run in real time, so they wait for conditions and assert no times. See clippy.toml.
+#![warn(clippy::disallowed_methods)]
 
 mod all_killed;
 mod capacity;

@@ -31,13 +31,10 @@ fn etcd(member: &Member, line: &str) -> Result<String, String> {
 }
 
 async fn ids(member: &Member) -> Vec<u64> {
-    let mut ids = Vec::new();
-    let lists = async || {
-        let list = ClusterClient::new(member.channel()).member_list(MemberListRequest { linearizable: true }).await;
-        list.map(|list| ids.extend(list.into_inner().members.iter().map(|member| member.id))).is_ok()
-    };
-    member.wait_until("listing the members", lists).await.unwrap();
-    ids
+    let list =
+        async || ClusterClient::new(member.channel()).member_list(MemberListRequest { linearizable: true }).await;
+    let listed = member.wait_until("listing the members", list).await.unwrap();
+    listed.into_inner().members.iter().map(|member| member.id).collect()
 }
 
 /// The restore may be the remedy for adapters that do not answer, so it must not depend on them.

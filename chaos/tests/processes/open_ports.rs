@@ -2,7 +2,7 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
-use local_cluster::{Cluster, Deployment, Options, TIMEOUT, get};
+use local_cluster::{Cluster, Deployment, Options, PATIENCE, get};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
@@ -26,7 +26,7 @@ async fn metrics_ports_name_no_key() {
     let deployment = Deployment::separate(1).nodes(one_node()).start().await.unwrap();
     let (adapter, node) = (&deployment[0], deployment.cluster().node(0));
     deployment.client(0).put("/payroll/key", "value").await.unwrap();
-    assert!(get(adapter.endpoint(), "/adapter/usage", TIMEOUT).await.unwrap().body.contains("payroll"));
+    assert!(get(adapter.endpoint(), "/adapter/usage", PATIENCE).await.unwrap().body.contains("payroll"));
     for page in [adapter.page("/metrics").await, node.page("/metrics").await, node.page("/status.json").await] {
         assert!(page.is_ok_and(|page| page.status == 200 && !page.body.contains("payroll")));
     }
@@ -52,14 +52,14 @@ async fn idle_connections_keep_no_probe_out() {
     setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files }).unwrap();
     let _archiver = deployment.archiver(&[]).unwrap();
     let archiver = deployment.archiver_metrics();
-    adapter.wait_until("archived", async || get(archiver, "/metrics", TIMEOUT).await.is_ok()).await.unwrap();
+    adapter.wait_until("archived", async || get(archiver, "/metrics", PATIENCE).await.is_ok()).await.unwrap();
     for (port, count) in [(node.metrics_endpoint(), 1100), (archiver, 100)] {
         let mut held = Vec::new();
         for number in 0..count {
             let asked = ask(Ipv4Addr::new(127, 0, 0, 2), port, "GET /livez HTTP/1.1\r\nHost: x\r\n\r\n").await;
             held.push(asked.unwrap_or_else(|error| panic!("probe {number}: {error}")).0);
         }
-        let oldest = tokio::time::timeout(TIMEOUT, held[0].read_to_end(&mut Vec::new())).await;
+        let oldest = tokio::time::timeout(PATIENCE, held[0].read_to_end(&mut Vec::new())).await;
         assert!(oldest.is_ok(), "{port} keeps every connection");
     }
 }
@@ -75,6 +75,6 @@ async fn with_a_ca_an_advertised_url_gets_no_plain_text() {
     let files = deployment[0].client_certificate().unwrap();
     command.arg("--cacert").arg(files.ca).arg("--cert").arg(files.cert).arg("--key").arg(files.key);
     let _tool = deployment.spawn(command).unwrap();
-    let (mut stream, _) = tokio::time::timeout(TIMEOUT, listener.accept()).await.unwrap().unwrap();
+    let (mut stream, _) = tokio::time::timeout(PATIENCE, listener.accept()).await.unwrap().unwrap();
     assert_eq!(stream.read_u8().await.unwrap(), etcd_server::front::connection::TLS_FIRST_BYTE);
 }

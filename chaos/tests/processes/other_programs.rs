@@ -11,9 +11,9 @@ use etcd_recovery::archive::copy::{Copier, Found};
 use etcd_recovery::archive::store::Archive;
 use futures::FutureExt;
 use journal_client::{Entry, Journal, MemoryJournal, ReadJournal, Stage};
-use local_cluster::{Deployment, Options, run};
+use local_cluster::{Deployment, Options, eventually, run};
 
-use crate::support::{lose_disks, wait_until};
+use crate::support::lose_disks;
 
 const NAMES_THE_TOOL: &str = "with `journal backup` and `journal restore`";
 
@@ -49,7 +49,7 @@ async fn the_adapters_commands_refuse_another_programs_journal() {
     let open = Arc::new(move |_| Found::of(entries.clone()).boxed());
     let copier = Copier { open, every: Duration::from_millis(10), ..copier };
     let has_entry = async || copier.metrics.bytes.load(Ordering::Relaxed) > 0;
-    copier.run(wait_until("the entry is archived", has_entry)).await.unwrap();
+    copier.run(async { eventually("the entry is archived", has_entry).await.unwrap() }).await.unwrap();
     refuses(&["restore", "--from", &deployment.archive(), "--journal=copy"]);
 
     let refused = journal(&deployment, &["backup", "kubernetes", "--to", &deployment.path("file")]).unwrap_err();
@@ -82,7 +82,7 @@ async fn a_journal_is_limited_and_copied_while_a_node_is_down() {
     let audit = cluster.journal("audit").await.unwrap();
     audit.append(Entry::new("before")).await.unwrap();
     cluster.node(cluster.leader_of(audit.id()).await.unwrap()).kill9();
-    wait_until("another node leads", async || audit.append(Entry::new("after")).await.is_ok()).await;
+    eventually("another node leads", async || audit.append(Entry::new("after")).await.is_ok()).await.unwrap();
     let tail = audit.check_tail().await.unwrap().tail;
     is_copied_and_limited(&deployment).await;
 
@@ -99,7 +99,7 @@ async fn a_journal_is_limited_and_copied_while_a_node_is_down() {
         Some(client.journal_with_id(filling.id).check_tail().await.ok()?.tail >= tail)
     };
     let is_decided = async || is_overtaken().await == Some(true) || restore.try_wait().unwrap().is_some();
-    wait_until("the positions are taken", is_decided).await;
+    eventually("the positions are taken", is_decided).await.unwrap();
     drop(pipe.write_all(rest));
     drop(pipe);
     let output = restore.wait_with_output().unwrap();
@@ -122,12 +122,14 @@ async fn is_copied_and_limited(deployment: &Deployment) {
     assert!(held.contains("before") && held.contains("after"), "{held}");
     journal(deployment, &["backup", "audit", "--to", &file]).unwrap();
     journal(deployment, &["retention", "audit", "--max-age=1s", "--yes"]).unwrap();
-    wait_until("all entries are trimmed", async || tail("audit").is_ok_and(|entries| entries.is_empty())).await;
+    eventually("all entries are trimmed", async || tail("audit").is_ok_and(|entries| entries.is_empty()))
+        .await
+        .unwrap();
     // A restore fails if an election takes the position of an entry, and says that it can be run again.
     let is_restored = async || match journal(deployment, &["restore", "copy", "--from", &file]) {
         Err(error) if error.contains("the command can be run again") => false,
         restored => restored.map(|_| true).unwrap(),
     };
-    wait_until("the journal is restored", is_restored).await;
+    eventually("the journal is restored", is_restored).await.unwrap();
     assert_eq!(tail("copy").unwrap(), held);
 }

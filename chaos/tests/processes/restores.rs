@@ -10,9 +10,9 @@ use etcd_recovery::metrics::now_ms;
 use etcd_recovery::restore::{env, restore};
 use etcd_recovery::transfer::Destination;
 use journal_client::{FillingKind, ReadJournal};
-use local_cluster::{Deployment, Options, Process, Running, run, sibling_program};
+use local_cluster::{Deployment, Options, Process, Running, eventually, run, sibling_program};
 
-use crate::support::{lose_disks, put, serves, wait_archiver_metric, wait_until};
+use crate::support::{lose_disks, put, serves, wait_archiver_metric};
 
 /// A dropped future sends no further request, like a killed process. Each round lets the restore go further.
 #[tokio::test]
@@ -98,11 +98,12 @@ async fn a_restore_says_that_a_killed_adapters_store_lacks_writes() {
     lose_all_nodes(&deployment).await;
 
     let warns = |printed: String| printed.contains("Not in this source") || printed.contains(" 2 keys");
-    wait_until("the store is read with a warning", async || run_restore(&deployment, &dir, &dry_run).is_ok_and(warns))
-        .await;
+    eventually("the store is read with a warning", async || run_restore(&deployment, &dir, &dry_run).is_ok_and(warns))
+        .await
+        .unwrap();
     adapter.start().unwrap();
     let answers = async || run_restore(&deployment, &adapter.client_url(), &dry_run).is_ok_and(warns);
-    wait_until("the adapter is read with a warning", answers).await;
+    eventually("the adapter is read with a warning", answers).await.unwrap();
 }
 
 /// Both restores go onto new nodes, so the two journals have the same lineage, the same id and the same positions.
@@ -204,7 +205,9 @@ async fn archived(deployment: &Deployment, keys: usize, flags: &[&str]) {
     let flags = [&["--file=unused", "--dry-run"], flags].concat();
     let has_keys = |printed: String| printed.contains(&format!(" {keys} keys"));
     let what = format!("the archive has {keys} keys");
-    wait_until(&what, async || run_restore(deployment, &deployment.archive(), &flags).is_ok_and(has_keys)).await;
+    eventually(&what, async || run_restore(deployment, &deployment.archive(), &flags).is_ok_and(has_keys))
+        .await
+        .unwrap();
 }
 
 fn timelines(deployment: &Deployment) -> Vec<String> {

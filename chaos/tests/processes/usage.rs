@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use local_cluster::{Deployment, Options, TIMEOUT, get, run};
+use local_cluster::{Deployment, Options, PATIENCE, get, run};
 use proto::authpb::Permission;
 use proto::authpb::permission::Type;
 use proto::etcd::auth_client::AuthClient;
@@ -58,7 +58,7 @@ async fn only_root_learns_keys(deployment: Deployment) {
     assert!(answer.starts_with("HTTP/") && !answer.contains("payroll"), "{answer}");
     assert_eq!(server.page("/adapter/usage").await.unwrap().status, 404);
     for port in [server.endpoint(), server.metrics_endpoint()] {
-        assert!(!get(port, "/metrics", TIMEOUT).await.unwrap().body.contains("payroll"));
+        assert!(!get(port, "/metrics", PATIENCE).await.unwrap().body.contains("payroll"));
     }
     deployment.stop().await.unwrap();
 }

@@ -4,12 +4,8 @@ use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
-use std::time::Duration;
 
-use local_cluster::{Adapter, CertificateFiles, Deployment, Node, get, peer};
-use tokio::time::{Instant, sleep};
-
-pub const TIMEOUT: Duration = Duration::from_secs(60);
+use local_cluster::{Adapter, CertificateFiles, Deployment, Node, PATIENCE, eventually, get, peer};
 
 /// Makes an adapter require certificates of its clients, and present the certificate in `files`.
 pub fn require_certificates(adapter: &Adapter, files: &CertificateFiles) {
@@ -25,7 +21,7 @@ pub fn require_certificates(adapter: &Adapter, files: &CertificateFiles) {
 
 /// The value of a metric on the page at this address, if it can be read.
 pub async fn metric_at(address: SocketAddr, metric: &str) -> Option<u64> {
-    let page = get(address, "/metrics", TIMEOUT).await.ok()?;
+    let page = get(address, "/metrics", PATIENCE).await.ok()?;
     page.body.lines().find_map(|line| line.strip_prefix(metric)?.strip_prefix(' ')?.parse().ok())
 }
 
@@ -35,34 +31,23 @@ pub async fn metric_value(adapter: &Adapter, metric: &str) -> u64 {
 }
 
 pub async fn wait_archiver_metric(deployment: &Deployment, metric: &str, holds: impl Fn(u64) -> bool) {
-    wait_until(metric, async || metric_at(deployment.archiver_metrics(), metric).await.is_some_and(&holds)).await;
-}
-
-/// Returns once the condition holds.
-pub async fn wait_until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !condition().await {
-        assert!(Instant::now() < deadline, "timed out waiting until {what}");
-        sleep(Duration::from_millis(50)).await;
-    }
+    eventually(metric, async || metric_at(deployment.archiver_metrics(), metric).await.is_some_and(&holds))
+        .await
+        .unwrap();
 }
 
 /// Puts a key through an adapter, which may be restarting. Returns the revision.
 pub async fn put(adapter: &Adapter, key: &str) -> i64 {
-    let mut revision = None;
-    wait_until(&format!("{key} is put"), async || {
-        revision = adapter.client().put(key, "x").await.ok();
-        revision.is_some()
-    })
-    .await;
-    revision.unwrap()
+    eventually(&format!("{key} is put"), async || adapter.client().put(key, "x").await).await.unwrap()
 }
 
 /// Waits until linearizable reads find the keys `present`, and not the keys `absent`.
 pub async fn serves(adapter: &Adapter, present: &[&str], absent: &[&str]) {
     for (key, expected) in present.iter().map(|key| (key, true)).chain(absent.iter().map(|key| (key, false))) {
         let what = format!("{} has {key}: {expected}", adapter.name());
-        wait_until(&what, async || adapter.client().get(key).await.is_ok_and(|it| it.is_some() == expected)).await;
+        eventually(&what, async || adapter.client().get(key).await.is_ok_and(|it| it.is_some() == expected))
+            .await
+            .unwrap();
     }
 }
 
@@ -187,7 +172,7 @@ impl RunningCommand {
     }
 
     pub fn next(&self, count: usize) -> Vec<String> {
-        (0..count).map(|_| self.lines.recv_timeout(Duration::from_secs(10)).expect("one more line")).collect()
+        (0..count).map(|_| self.lines.recv_timeout(PATIENCE).expect("one more line")).collect()
     }
 }
 

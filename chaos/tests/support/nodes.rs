@@ -2,7 +2,6 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 use async_trait::async_trait;
 use journal_client::transport::{Connector, Io};
@@ -10,14 +9,9 @@ use journal_client::{Admin, Journal, ReadJournal, RecordedChange, RemoteJournal,
 use local_cluster::check::history::History;
 use local_cluster::check::traffic::{Load, Traffic, read_all, read_to};
 use local_cluster::check::{Verdict, check};
-use local_cluster::{Cluster, Options};
+use local_cluster::{Cluster, Options, Timers, eventually};
 use proto::{JournalId, NodeId, Position};
 use tokio::net::TcpSocket;
-use tokio::time::{Instant, sleep};
-
-/// The longest interruption of appends that the tests allow when a leader is lost. It leaves room for a split
-/// vote, after which the election is repeated.
-pub const FAILOVER_MAX: Duration = Duration::from_secs(4);
 
 /// A cluster with a journal under load.
 pub struct ClusterTest {
@@ -41,8 +35,6 @@ impl ClusterTest {
         let journal = Arc::new(cluster.journal("test").await.unwrap());
         let traffic = Some(Traffic::start(journal.clone(), load, 1));
         let test = ClusterTest { cluster, journal, traffic };
-        // Wait until all appenders have appended something, even on a busy machine.
-        sleep(Duration::from_millis(500)).await;
         test.wait_for_appends().await;
         test
     }
@@ -61,12 +53,18 @@ impl ClusterTest {
     /// Waits until the load has appended 200 more entries.
     pub async fn wait_for_appends(&self) {
         let first = std::cell::Cell::new(None);
-        eventually("the load has appended more", Duration::from_secs(60), async || {
+        eventually("the load has appended more", async || {
             let Ok(checked) = self.journal.check_tail().await else { return false };
             first.set(first.get().or(Some(checked.tail.0)));
             first.get().is_some_and(|first| checked.tail.0 > first + 200)
         })
-        .await;
+        .await
+        .unwrap();
+    }
+
+    /// Waits until another node than `old` leads the journal.
+    pub async fn wait_for_other_leader(&self, old: usize) {
+        eventually("another node leads", async || self.leader().await != old).await.unwrap();
     }
 
     /// Stops the load, reads the whole journal, and checks it against the answers that clients got.
@@ -87,7 +85,8 @@ impl ClusterTest {
         let tail = self.journal.check_tail().await.unwrap();
         let address = self.cluster.node(number).endpoint().to_string();
         let connector = Arc::new(OnlyTo { address: address.clone(), connector: self.cluster.connector().unwrap() });
-        let client = journal_client::Cluster::new(vec![address.clone()], connector, Settings::default()).unwrap();
+        let client =
+            journal_client::Cluster::new(vec![address.clone()], connector, Timers::Calm.client_settings()).unwrap();
         let journal = client.journal_with_id(self.journal.id());
         let on_node = journal.tail_at(tail.start, TailFrom::Node(address)).await.unwrap();
         let on_node = read_to(on_node, tail.tail).await.unwrap();
@@ -114,15 +113,16 @@ impl Connector for OnlyTo {
 
 /// Starts three nodes that connect through proxies, and creates a journal with one entry, which all nodes have. Also
 /// returns the number of the journal's leader.
-pub async fn start_with_proxies(name: &str) -> (Cluster, RemoteJournal, usize) {
-    let cluster = Cluster::start(Options { links: true, ..Options::default() }).await.unwrap();
+pub async fn start_with_proxies(name: &str, timers: Timers) -> (Cluster, RemoteJournal, usize) {
+    let cluster = Cluster::start(Options { links: true, timers, ..Options::default() }).await.unwrap();
     let journal = cluster.journal(name).await.unwrap();
     let first = append(&journal, "first").await.unwrap();
     for number in 0..3 {
-        eventually("the node has the first entry", Duration::from_secs(60), async || {
+        eventually("the node has the first entry", async || {
             cluster.status(number).await.is_ok_and(|it| it.group(journal.id()).is_some_and(|it| it.tail > first.0))
         })
-        .await;
+        .await
+        .unwrap();
     }
     let leader = cluster.leader_of(journal.id()).await.unwrap();
     (cluster, journal, leader)
@@ -131,19 +131,7 @@ pub async fn start_with_proxies(name: &str) -> (Cluster, RemoteJournal, usize) {
 /// Waits until a membership change is complete.
 pub async fn wait_for_change(admin: &Admin, change: &RecordedChange) {
     let done = async || matches!(admin.remaining(change).await, Ok(None));
-    eventually(&change.message, Duration::from_secs(60), done).await;
-}
-
-/// Waits until `happened` returns true. Panics with `what` after `max_wait`.
-pub async fn eventually<F>(what: &str, max_wait: Duration, mut happened: impl FnMut() -> F)
-where
-    F: Future<Output = bool>,
-{
-    let deadline = Instant::now() + max_wait;
-    while !happened().await {
-        assert!(Instant::now() < deadline, "timed out after {max_wait:?} waiting until {what}");
-        sleep(Duration::from_millis(50)).await;
-    }
+    eventually(&change.message, done).await.unwrap();
 }
 
 pub use local_cluster::skipped;
@@ -180,9 +168,10 @@ pub fn stall(cluster: &Cluster, leader: usize) {
 /// Makes this node the leader of a journal.
 pub async fn give_leadership(cluster: &Cluster, journal: JournalId, number: usize) {
     let (admin, id) = (cluster.client().unwrap().admin(), NodeId(cluster.status(number).await.unwrap().node_id));
-    eventually("the node leads", Duration::from_secs(60), async || {
+    eventually("the node leads", async || {
         let _ = admin.transfer_leader(journal, Some(id)).await;
         cluster.status(number).await.is_ok_and(|status| status.group(journal).is_some_and(|group| group.leads()))
     })
-    .await;
+    .await
+    .unwrap();
 }

@@ -65,10 +65,10 @@
 //!   - Test: `a_leader_cut_off_from_its_followers_is_replaced`.
 //! - A new leader does not know the tail.
 //!   - The leader serves only after its first entry is committed (`journal/leadership.rs`).
-//!   - Test: `a_killed_leader_is_replaced_within_the_limit`.
+//!   - Test: `a_killed_leader_loses_no_acknowledged_entry`.
 //! - A proposal that openraft discards without a result may still be committed.
 //!   - The append is answered `Unknown` (`raft/responder.rs`).
-//!   - Test: `a_killed_leader_is_replaced_within_the_limit`.
+//!   - Test: `a_killed_leader_loses_no_acknowledged_entry`.
 //! - A wiped voter can elect a leader that lacks committed entries.
 //!   - Each new data directory gets a new random node id, and every call names the id that it is meant for, so a wiped
 //!     node cannot answer in place of the old voter.

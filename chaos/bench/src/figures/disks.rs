@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 
 use super::transfer::verify;
 use super::{Comparison, Figure, Plan, Table, print_step};
-use local_cluster::{Cluster, Options, SlowDiskLibrary};
+use local_cluster::{Cluster, Options, SlowDiskLibrary, Timers};
 
 pub const NAMES: [&str; 2] = ["hung_disk", "slow_disk"];
 
@@ -26,7 +26,7 @@ const LONG: Duration = Duration::from_millis(500);
 
 pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let dir = plan.fresh("disks")?;
-    let mut options = Options { dir: Some(dir.path().to_owned()), ..Options::default() };
+    let mut options = Options { dir: Some(dir.path().to_owned()), timers: Timers::Production, ..Options::default() };
     let disks = SlowDiskLibrary::preload(&mut options)?;
     let cluster = Cluster::start(options).await?;
     let journal = Arc::new(cluster.journal("figures").await?);

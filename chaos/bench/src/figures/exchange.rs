@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use journal_client::Change;
 use journal_server::view::View;
-use local_cluster::{Cluster, Deployment, Options, Recorder, Workload};
+use local_cluster::{Cluster, Deployment, Options, Recorder, Timers, Workload};
 use proto::NodeId;
 use tokio::time::{Instant, sleep};
 
@@ -47,7 +47,7 @@ pub async fn measure(plan: &Plan, table: &mut Table) {
 async fn measure_case(plan: &Plan, case: &Case, table: &mut Table) -> anyhow::Result<()> {
     print_step(format!("{}, under the puts of {CLIENTS} clients", case.what));
     let nodes = Options { extra_nodes: 1, ..Options::default() };
-    let deployment = Deployment::separate(1).below(&plan.dir).nodes(nodes).start().await?;
+    let deployment = Deployment::separate(1).timers(Timers::Production).below(&plan.dir).nodes(nodes).start().await?;
     let (cluster, adapter) = (deployment.cluster(), &deployment[0]);
     if case.filled {
         restart::fill(&cluster.journal("figures").await?, plan.restart_bytes).await?;

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{Comparison, Figure, Plan, Table, print_step};
 use local_cluster::procfs;
-use local_cluster::{Cluster, Options};
+use local_cluster::{Cluster, Options, Timers};
 
 pub const NAMES: [&str; 2] = ["idle_cpu", "idle_memory"];
 
@@ -22,7 +22,9 @@ const ENTRY_BYTES: usize = 64 << 10;
 
 pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let dir = plan.fresh("idle")?;
-    let cluster = Cluster::start(Options { dir: Some(dir.path().to_owned()), ..Options::default() }).await?;
+    let cluster =
+        Cluster::start(Options { dir: Some(dir.path().to_owned()), timers: Timers::Production, ..Options::default() })
+            .await?;
     print_step(format!("{JOURNALS} journals, their rings filled once, then idle for {} s", plan.idle_s));
     let mut ids = Vec::new();
     for number in 0..JOURNALS {

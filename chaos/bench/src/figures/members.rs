@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use local_cluster::members::{Engine, Member, Program, Stock};
-use local_cluster::{Deployment, Setup, build_peer, procfs};
+use local_cluster::{Deployment, Setup, Timers, build_peer, procfs};
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::request_op::Request;
 use proto::etcd::{PutRequest, RequestOp, TxnRequest};
@@ -49,7 +49,11 @@ pub async fn measure(plan: &Plan, table: &mut Table) {
 
 fn three(plan: &Plan) -> anyhow::Result<Setup> {
     let stock = Stock::build(&plan.repository, "3.7")?.context("etcd could not be built here")?;
-    Ok(Deployment::members(3).below(&plan.dir).stock(stock).flags(["--quota-backend-bytes=8589934592"]))
+    Ok(Deployment::members(3)
+        .timers(Timers::Production)
+        .below(&plan.dir)
+        .stock(stock)
+        .flags(["--quota-backend-bytes=8589934592"]))
 }
 
 async fn switch(plan: &Plan, names: [String; 2], bytes: f64, target: f64, table: &mut Table) -> anyhow::Result<()> {
@@ -151,7 +155,7 @@ async fn puts(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
 
 async fn idle(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     print_step("one member: its first start, its memory when idle, and two restarts");
-    let members = Deployment::members(1).below(&plan.dir).prepare().await?;
+    let members = Deployment::members(1).timers(Timers::Production).below(&plan.dir).prepare().await?;
     let (member, mut seconds, mut sizes) = (&members[0], Vec::new(), Vec::new());
     for start in 0..3 {
         let begun = Instant::now();

@@ -9,7 +9,7 @@ use journal_client::{Entry, Journal, RemoteJournal, Settings};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Comparison, Figure, Plan, Table, print_step, range, worst};
-use local_cluster::{Cluster, Options};
+use local_cluster::{Cluster, Options, Timers};
 
 pub const NAMES: [&str; 2] = ["restart_one", "restart_all"];
 
@@ -19,7 +19,9 @@ const ROUNDS: usize = 3;
 
 pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let dir = plan.fresh("restart")?;
-    let cluster = Cluster::start(Options { dir: Some(dir.path().to_owned()), ..Options::default() }).await?;
+    let cluster =
+        Cluster::start(Options { dir: Some(dir.path().to_owned()), timers: Timers::Production, ..Options::default() })
+            .await?;
     let journal = cluster.journal("figures").await?;
     print_step(format!("filling a journal with {} MiB", plan.restart_bytes >> 20));
     fill(&journal, plan.restart_bytes).await?;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use local_cluster::{Cluster, Options, build_peer};
+use local_cluster::{Cluster, Options, Timers, build_peer};
 
 use super::throughput::{PAUSE_AFTER_LOAD, note};
 use super::{Comparison, Figure, Plan, Table, median, print_step, range};
@@ -84,7 +84,9 @@ fn lengths(plan: &Plan) -> journal::Plan {
 /// Runs a load on a new cluster, as each load on JetStream does.
 async fn on_journal(plan: &Plan, load: impl AsyncFnOnce(&Bench) -> anyhow::Result<Load>) -> anyhow::Result<Load> {
     let dir = plan.fresh("service")?;
-    let cluster = Cluster::start(Options { dir: Some(dir.path().to_owned()), ..Options::default() }).await?;
+    let cluster =
+        Cluster::start(Options { dir: Some(dir.path().to_owned()), timers: Timers::Production, ..Options::default() })
+            .await?;
     let journal = cluster.journal("figures").await?.id();
     let server_pids = cluster.nodes().iter().filter_map(|node| node.pid()).collect();
     load(&Bench { endpoints: cluster.endpoints(), journal, plan: journal::Plan { server_pids, ..lengths(plan) } }).await

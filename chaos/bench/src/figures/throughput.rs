@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use etcd_load::Profile;
 use local_cluster::members::Stock;
-use local_cluster::{Cluster, Options, sibling_program};
+use local_cluster::{Cluster, Options, Timers, sibling_program};
 use serde_json::Value;
 use tokio::process::Command;
 
@@ -113,7 +113,12 @@ async fn pair(plan: &Plan, etcd: Option<&Stock>, lines: &mut Vec<String>) -> any
     let ping = ping::measure(duration).await?;
     note(lines, format!("ping: {}", ping.line()));
 
-    let cluster = Cluster::start(Options { dir: Some(dir.path().join("journal")), ..Options::default() }).await?;
+    let cluster = Cluster::start(Options {
+        dir: Some(dir.path().join("journal")),
+        timers: Timers::Production,
+        ..Options::default()
+    })
+    .await?;
     let id = cluster.journal("figures").await?.id();
     let leader = cluster.leader_of(id).await?;
     let follower = cluster.others(leader).next().context("three nodes run")?.1.endpoint().to_string();

@@ -9,7 +9,7 @@ use local_cluster::check::traffic::{OpenLoop, read_all};
 use tokio::time::{Instant, sleep};
 
 use super::{Comparison, Figure, Plan, Table, print_step, range, worst};
-use local_cluster::{Cluster, Options};
+use local_cluster::{Cluster, Options, Timers};
 
 pub const NAMES: [&str; 2] = ["transfer_gap", "transfer_failures"];
 
@@ -19,7 +19,9 @@ const AFTER_TRANSFER: Duration = Duration::from_millis(1_500);
 
 pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let dir = plan.fresh("transfer")?;
-    let cluster = Cluster::start(Options { dir: Some(dir.path().to_owned()), ..Options::default() }).await?;
+    let cluster =
+        Cluster::start(Options { dir: Some(dir.path().to_owned()), timers: Timers::Production, ..Options::default() })
+            .await?;
     let journal = Arc::new(cluster.journal("figures").await?);
 
     print_step(format!("{} planned transfers at {RATE} appends per second", plan.kills));

@@ -10,9 +10,10 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, ensure};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::eventually::PATIENCE;
 use crate::peers::repository;
 use crate::process::{log_end, sibling_program};
-use crate::server::{Server, TIMEOUT, wait_gone};
+use crate::server::{Server, wait_gone};
 use crate::tls::CertificateFiles;
 use crate::tool::Running;
 
@@ -178,7 +179,7 @@ impl Shell {
         let began = Instant::now();
         loop {
             let result = self.try_once(script).await;
-            if result.is_ok() || began.elapsed() > TIMEOUT {
+            if result.is_ok() || began.elapsed() > PATIENCE {
                 return self.show(script, began, result);
             }
             sleep(RETRY).await;

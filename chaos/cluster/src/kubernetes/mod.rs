@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use rcgen::KeyPair;
-use tokio::time::Instant;
 
 pub use component::Component;
 
@@ -299,15 +298,10 @@ pub struct Driver {
 
 impl Driver {
     /// Waits until the driver has printed a line that begins with `line`.
-    pub async fn wait_for(&self, line: &str, max_wait: Duration) -> anyhow::Result<()> {
-        let deadline = Instant::now() + max_wait;
-        while !self.component.log().lines().any(|log| log.starts_with(line)) {
-            if let Some(status) = self.component.end() {
-                bail!("the driver exited ({status}): {}", self.component.log());
-            }
-            ensure!(Instant::now() < deadline, "the driver did not print {line:?}: {}", self.component.log());
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+    pub async fn wait_for(&self, line: &str) -> anyhow::Result<()> {
+        let has_printed = || self.component.log().lines().any(|log| log.starts_with(line));
+        let waited = crate::eventually(line, async || has_printed() || self.component.end().is_some()).await;
+        ensure!(waited.is_ok() && has_printed(), "the driver did not print {line:?}: {}", self.component.log());
         Ok(())
     }
 

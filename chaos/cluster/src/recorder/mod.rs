@@ -18,11 +18,12 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngCore, SeedableRng};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
-use crate::server::{Client, Server, TIMEOUT};
+use crate::eventually::{PATIENCE, eventually};
+use crate::server::{Client, Server};
 use history::{History, Outcome, Put, Seen};
 
 /// The pause after a failed call, so that a server that is down causes no busy loop.
@@ -182,12 +183,9 @@ impl Written {
     }
 
     async fn read_all(&self, server: &Server) -> anyhow::Result<()> {
-        let (mut client, deadline) = (server.client(), Instant::now() + TIMEOUT);
-        while let Err(error) = self.shared.read(&mut client, None, TIMEOUT).await {
-            ensure!(Instant::now() < deadline, "cannot read from {}: {error:#}", server.name());
-            sleep(RETRY).await;
-        }
-        Ok(())
+        let mut client = server.client();
+        let read = async || self.shared.read(&mut client, None, PATIENCE).await.map(drop);
+        eventually(&format!("{} returns all keys", server.name()), read).await
     }
 
     /// The highest revision that any client has seen.

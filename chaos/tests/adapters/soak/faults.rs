@@ -1,16 +1,13 @@
 //! The faults of a round. Each fault repairs itself when its time is over.
 
-use std::process::Command;
 use std::time::Duration;
 
-use local_cluster::{Adapter, Cluster, Node, SlowDiskLibrary};
+use local_cluster::{Adapter, Cluster, Node, Signal, SlowDiskLibrary};
 use proto::JournalId;
 use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use tokio::time::sleep;
-
-use crate::support::TIMEOUT;
 
 #[derive(Debug, Clone, Copy)]
 enum NodeFault {
@@ -106,7 +103,7 @@ impl Faults<'_> {
             NodeFault::KillAll => kill_nodes(cluster.nodes(), duration).await,
             NodeFault::Stop => {
                 node.terminate();
-                let end = node.wait_end(TIMEOUT).await.expect("a node stops when it is asked to");
+                let end = node.wait_end().await.expect("a node stops when it is asked to");
                 assert!(end.success(), "{}: {end}", node.name());
                 sleep(duration).await;
                 node.start().unwrap();
@@ -133,7 +130,7 @@ impl Faults<'_> {
             }
             NodeFault::FailedSync => {
                 self.disks.fail(node).unwrap();
-                node.wait_end(TIMEOUT).await.expect("a node exits after a failed sync");
+                node.wait_end().await.expect("a node exits after a failed sync");
                 self.disks.speed_up(node).unwrap();
                 sleep(duration).await;
                 node.start().unwrap();
@@ -151,12 +148,12 @@ impl Faults<'_> {
         let adapter = &self.adapters[target];
         println!("      {}: {fault:?} for {duration:?}", adapter.name());
         let down = match fault {
-            AdapterFault::KillChild => return signal(adapter.child("child"), "-KILL"),
+            AdapterFault::KillChild => return signal(adapter.child("child"), Signal::Kill),
             AdapterFault::FreezeChild => {
                 let child = adapter.child("child");
-                signal(child, "-STOP");
+                signal(child, Signal::Stop);
                 sleep(duration).await;
-                return signal(child, "-CONT");
+                return signal(child, Signal::Continue);
             }
             AdapterFault::Stop => {
                 adapter.stop().await.unwrap();
@@ -183,8 +180,8 @@ async fn kill_nodes<'a>(nodes: impl IntoIterator<Item = &'a Node> + Copy, durati
 }
 
 /// Signals a supervisor's child. The child may be gone, because a supervisor replaces a child that stays frozen.
-fn signal(child: Option<u32>, signal: &str) {
+fn signal(child: Option<u32>, signal: Signal) {
     if let Some(child) = child {
-        Command::new("kill").args([signal, &child.to_string()]).output().unwrap();
+        signal.send_to(child);
     }
 }

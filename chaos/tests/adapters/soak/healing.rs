@@ -9,14 +9,15 @@ use std::time::Duration;
 
 use journal_client::Change;
 use local_cluster::check::health;
-use local_cluster::{Adapter, Cluster, Deployment, Node, Options, Recorder, Running, Workload};
+use local_cluster::{
+    Adapter, Cluster, Deployment, Node, Options, PATIENCE, Recorder, Running, Timers, Workload, eventually,
+};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
 use tokio::time::{Instant, sleep};
 
 use super::{ADAPTER_FLAG, NODE_FLAGS, assert_no_panic, setting};
-use crate::support::{TIMEOUT, wait_until};
 
 /// The zones of the three initial members and the two spares. Adapter `n` is in zone `n`.
 const ZONES: [usize; 5] = [0, 1, 2, 0, 3];
@@ -47,13 +48,13 @@ async fn a_cluster_heals_without_a_command() {
     let seed = setting("SOAK_SEED").unwrap_or_else(rand::random);
     println!("    SOAK_SEED={seed}");
     let (extra_nodes, flags) = (ZONES.len() - VOTERS, NODE_FLAGS.map(String::from).into());
-    let options = Options { extra_nodes, links: true, flags, ..Options::default() };
+    let options = Options { extra_nodes, links: true, flags, timers: Timers::Production, ..Options::default() };
     let deployment = Deployment::separate(ADAPTERS).nodes(options).flags([ADAPTER_FLAG]).start().await.unwrap();
     let cluster = deployment.cluster();
     install(cluster).await;
     let mut archiver = start_archiver(&deployment);
     let workload =
-        Workload { pause: WRITE_EVERY, timeout: TIMEOUT, value_bytes: 200, is_recovered: true, ..Workload::default() };
+        Workload { pause: WRITE_EVERY, timeout: PATIENCE, value_bytes: 200, is_recovered: true, ..Workload::default() };
     let (recorder, mut random) = (Recorder::start(&deployment, workload), StdRng::seed_from_u64(seed));
 
     let (began, mut rounds, mut faults) = (Instant::now(), 0, Vec::new());
@@ -99,7 +100,7 @@ async fn install(cluster: &Cluster) {
     let admin = cluster.client().unwrap().admin();
     for spare in &cluster.nodes()[VOTERS..] {
         let add = Change::AddLearner { address: spare.endpoint().to_string() };
-        wait_until("a spare is added", async || admin.change_members(add.clone()).await.is_ok()).await;
+        eventually("a spare is added", async || admin.change_members(add.clone()).await.is_ok()).await.unwrap();
     }
 }
 
@@ -120,10 +121,11 @@ async fn pause(random: &mut StdRng, least_seconds: u64, most_seconds: u64) {
 /// The numbers of the nodes that vote, in random order.
 async fn voters(cluster: &Cluster, random: &mut StdRng) -> Vec<usize> {
     let mut members = Vec::new();
-    wait_until("a node reports the members", async || {
+    eventually("a node reports the members", async || {
         cluster.status(0).await.map(|status| members = status.members).is_ok()
     })
-    .await;
+    .await
+    .unwrap();
     let votes = |node: &Node| members.iter().any(|member| member.name == node.name() && member.role == "voter");
     let mut voters: Vec<usize> = (0..ZONES.len()).filter(|number| votes(cluster.node(*number))).collect();
     assert_eq!(voters.iter().map(|voter| ZONES[*voter]).collect::<BTreeSet<_>>().len(), VOTERS, "{members:?}");

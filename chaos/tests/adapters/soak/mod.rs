@@ -7,19 +7,20 @@
 //! and repairs them, waits until every adapter serves again, and checks the answers so far. `SOAK_SECONDS` sets the
 //! duration. `SOAK_SEED` repeats a sequence of faults, but not their timing.
 
+#![expect(clippy::disallowed_methods, reason = "the plan of a soak says when each fault begins, and how long it lasts")]
+
 mod faults;
 mod healing;
 
 use std::time::Duration;
 
-use local_cluster::{Adapter, Deployment, Node, Options, Recorder, SlowDiskLibrary, Workload};
+use local_cluster::{Adapter, Deployment, Node, Options, Recorder, SlowDiskLibrary, Timers, Workload, eventually};
 use proto::etcd::maintenance_client::MaintenanceClient;
 use proto::etcd::{CompactionRequest, HashKvRequest};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tokio::time::Instant;
 
-use crate::support::wait_until;
 use faults::Faults;
 
 const ADAPTERS: usize = 3;
@@ -36,7 +37,12 @@ async fn random_faults_lose_no_write_and_skip_no_event() {
     let duration = Duration::from_secs(setting("SOAK_SECONDS").unwrap_or(20));
     let seed = setting("SOAK_SEED").unwrap_or_else(rand::random);
     println!("    SOAK_SEED={seed}");
-    let mut options = Options { links: true, flags: NODE_FLAGS.map(String::from).into(), ..Options::default() };
+    let mut options = Options {
+        links: true,
+        flags: NODE_FLAGS.map(String::from).into(),
+        timers: Timers::Production,
+        ..Options::default()
+    };
     let Some(disks) = SlowDiskLibrary::preload(&mut options).unwrap() else {
         return local_cluster::skipped("there is no C compiler for the slow disk");
     };
@@ -89,7 +95,7 @@ async fn compare_and_compact(deployment: &Deployment, revision: i64) {
     for number in 0..ADAPTERS {
         let mut client = deployment.client(number);
         let mut maintenance = MaintenanceClient::new(client.channel.clone());
-        wait_until("an adapter returns its hash", async || {
+        eventually("an adapter returns its hash", async || {
             // A hash covers only the versions since the last compaction. The read waits until that one is applied.
             if client.get("any").await.is_err() {
                 return false;
@@ -97,17 +103,19 @@ async fn compare_and_compact(deployment: &Deployment, revision: i64) {
             let answer = maintenance.hash_kv(HashKvRequest { revision }).await;
             answer.map(|answer| hashes.push(answer.into_inner().hash)).is_ok()
         })
-        .await;
+        .await
+        .unwrap();
     }
     assert!(hashes.iter().all(|hash| *hash == hashes[0]), "the adapters differ at revision {revision}: {hashes:?}");
 
     let mut client = deployment.client(0);
-    wait_until("a compaction succeeds", async || {
+    eventually("a compaction succeeds", async || {
         let answer = client.kv.compact(CompactionRequest { revision, physical: true }).await;
         // An attempt that timed out may have taken effect.
         answer.err().is_none_or(|status| status.message().contains("compacted"))
     })
-    .await;
+    .await
+    .unwrap();
 }
 
 /// A supervisor restarts an adapter that panics, and a node survives a panic in a call. Only the logs show these.

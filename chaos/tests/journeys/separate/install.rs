@@ -1,7 +1,7 @@
 //! install.md, tls.md, users.md, alerts.md and status.md.
 
 use local_cluster::installed::RELEASE;
-use local_cluster::{TIMEOUT, get};
+use local_cluster::{PATIENCE, get};
 
 use super::{Journey, assert_has, page};
 
@@ -91,7 +91,7 @@ impl Journey {
             let targets: Vec<_> = job.split('"').filter_map(|word| word.parse().ok()).collect();
             assert_eq!(targets.len(), count, "{job}");
             for target in targets {
-                assert_has(&get(target, "/metrics", TIMEOUT).await.unwrap().body, metric);
+                assert_has(&get(target, "/metrics", PATIENCE).await.unwrap().body, metric);
             }
         }
         let hashes = page("adapter-down").block("Find out what is wrong", "etcd-adapter hash");

@@ -4,7 +4,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use local_cluster::members::{Engine, Member, Program};
-use local_cluster::{Channel, Deployment};
+use local_cluster::{Channel, Deployment, let_pass};
 use proto::etcd::auth_client::AuthClient;
 use proto::etcd::cluster_client::ClusterClient;
 use proto::etcd::kv_client::KvClient;
@@ -105,7 +105,7 @@ async fn watch_all(channel: Channel, reached: watch::Sender<i64>) {
                 }
             }
         }
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        let_pass(Duration::from_millis(50), "the client's pause before it reconnects").await;
     }
 }
 
@@ -168,7 +168,7 @@ async fn a_member_with_a_disk_80_percent_full_switches() {
         }
     }
     let Some(setup) = setup("3.6", 3) else { return };
-    let members = setup.prepare().await.unwrap();
+    let members = setup.below(&std::env::temp_dir()).prepare().await.unwrap();
     let (image, disk) = (members.dir().join("image"), Mounted(members[2].data_dir()));
     std::fs::create_dir_all(&disk.0).unwrap();
     // Both the image and the ballast in it are sparse, so they take almost no space on the real disk.

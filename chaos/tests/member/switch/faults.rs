@@ -1,11 +1,10 @@
 //! Switches whose processes are killed or paused.
 
-use local_cluster::Deployment;
 use local_cluster::members::{Engine, Member, Program};
-use rustix::process::Signal;
-use tokio::time::{sleep, timeout};
+use local_cluster::{Deployment, Signal, let_pass};
+use tokio::time::timeout;
 
-use super::{AFTER, Log, begin_switch, first_at, is_undecided, other, outcome, signal, three, tried};
+use super::{AFTER, Log, begin_switch, first_at, is_undecided, other, outcome, three, tried};
 use super::{switch, wait_engine, wait_reason};
 
 /// The lines that a member logs before and after each step. Only the switch to the journal imports, and only the way
@@ -66,14 +65,14 @@ async fn strike(members: &Deployment, victim: usize, kill: Kill) {
     let member = &members[victim];
     match kill {
         Kill::Children => {
-            member.children().into_iter().for_each(|child| signal(child, Signal::KILL));
+            member.children().into_iter().for_each(|child| Signal::Kill.send_to(child));
             // The supervisor exits if stock etcd dies while it serves.
             let _ = timeout(5 * AFTER, member.wait_end()).await;
         }
         Kill::Supervisor => assert!(member.kill_supervisor(), "a child has outlived its supervisor"),
         Kill::Member => member.kill9(),
         Kill::AllMembers => {
-            members.iter().for_each(|member| member.send(local_cluster::Signal::Stop));
+            members.iter().for_each(|member| member.send(Signal::Stop));
             members.iter().for_each(|member| member.kill9());
         }
     }
@@ -126,11 +125,11 @@ async fn a_killed_import_costs_one_pause_and_no_second() {
     let writer = members.record();
     let mut logs = begin_switch(&members, Engine::Journal).await;
     let importer = first_at(&mut logs, "importing").await;
-    signal(job_of(&members[importer], &mut logs[importer]), Signal::KILL);
+    Signal::Kill.send_to(job_of(&members[importer], &mut logs[importer]));
     assert_eq!(outcome(&members, Engine::Journal).await, Engine::Etcd);
     wait_reason(&members[0], "SIGKILL").await;
     members[0].replace(Program::Ours).await.unwrap();
-    sleep(5 * AFTER).await;
+    let_pass(5 * AFTER, "no second switch may begin meanwhile").await;
     assert!(logs.iter_mut().all(|log| log.count("stopping") == 1));
 
     members.iter().for_each(|member| std::fs::remove_file(tried(member)).unwrap());
@@ -143,7 +142,7 @@ async fn two_have_checked(members: &Deployment, to: Engine) -> u32 {
     let mut logs = begin_switch(members, to).await;
     first_at(&mut logs[2..], "checking").await;
     let job = job_of(&members[2], &mut logs[2]);
-    signal(job, Signal::STOP);
+    Signal::Stop.send_to(job);
     first_at(&mut logs[..1], "checked").await;
     first_at(&mut logs[1..2], "checked").await;
     assert_eq!(logs[2].count("checked"), 0, "the check was too fast");
@@ -168,7 +167,7 @@ async fn a_guarded_member_serves_nothing_before_the_verdict() {
     for to in [Engine::Journal, Engine::Etcd] {
         let job = two_have_checked(&members, to).await;
         members[0].kill9();
-        signal(job, Signal::CONT);
+        Signal::Continue.send_to(job);
         assert_eq!(outcome(&members[1..], to).await, to);
         writer.wait_for_write(&members[1]).await.unwrap();
         members.iter().for_each(|member| member.kill9());
@@ -177,7 +176,7 @@ async fn a_guarded_member_serves_nothing_before_the_verdict() {
         assert!(!members[0].wait_end().await.unwrap().success());
         members[0].start_as(Program::Ours).unwrap();
         wait_reason(&members[0], "the verdict").await;
-        sleep(2 * AFTER).await;
+        let_pass(2 * AFTER, "the member must not decide meanwhile").await;
         assert!(is_undecided(&members[0]));
         assert_eq!((members[0].child("stock"), members[0].child("adapter")), (None, None));
         members[1].start_as(Program::Ours).unwrap();
@@ -226,15 +225,15 @@ async fn a_late_check_and_an_abort_lead_to_one_verdict() {
     let writer = members.record();
     for to in [Engine::Journal, Engine::Etcd] {
         two_have_checked(&members, to).await;
-        members[2].send(local_cluster::Signal::Stop);
+        members[2].send(Signal::Stop);
         assert_eq!(outcome(&members[..2], to).await, other(to));
-        members[2].send(local_cluster::Signal::Continue);
+        members[2].send(Signal::Continue);
         assert_eq!(outcome(&members, to).await, other(to));
 
         let job = two_have_checked(&members, to).await;
         members[0].kill9();
         members[0].start_as(Program::Ours).unwrap();
-        signal(job, Signal::CONT);
+        Signal::Continue.send_to(job);
         let engine = outcome(&members, to).await;
         println!("to {to:?}, a check has raced with an abort: {engine:?} serves");
         if engine != to {

@@ -14,14 +14,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use local_cluster::members::{Engine, Member, Program, stock};
-use local_cluster::{Deployment, Setup};
+use local_cluster::{Deployment, PATIENCE, Setup, Timers, let_pass};
 use proto::etcd::PutRequest;
 use proto::etcd::kv_client::KvClient;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 /// The value of `ETCD_SWITCH_AFTER`.
 const AFTER: Duration = Duration::from_secs(1);
-/// Time limit for a switch with its validation, which is many steps in a row on a machine that may be busy.
+/// The value of `ETCD_SWITCH_PAUSE_MAX`. It is long, so that the estimate on a busy machine holds no switch back.
 const SWITCH_MAX: Duration = Duration::from_secs(300);
 
 fn setup(version: &str, count: usize) -> Option<Setup> {
@@ -30,9 +30,11 @@ fn setup(version: &str, count: usize) -> Option<Setup> {
     Some(setup.variable("ETCD_SWITCH_AFTER", &after).variable("ETCD_SWITCH_PAUSE_MAX", &max))
 }
 
-/// Three members of stock etcd 3.6 with this many MiB of values. Values make the steps long enough to be hit.
+/// Three members of stock etcd 3.6 with this many MiB of values. Values and a real disk make the steps long
+/// enough to be hit. The timers are production's, because the steps have time limits that assume them.
 async fn three(mebibytes: usize) -> Option<Deployment> {
-    let members = setup("3.6", 3)?.start_as(Program::Stock).await.unwrap();
+    let setup = setup("3.6", 3)?.timers(Timers::Production).below(&std::env::temp_dir());
+    let members = setup.start_as(Program::Stock).await.unwrap();
     fill(&members[0], mebibytes).await;
     Some(members)
 }
@@ -106,35 +108,20 @@ async fn outcome(members: &[Member], to: Engine) -> Engine {
         }
         true
     };
-    wait_until(&members[0], "the switch has ended", has_ended).await;
+    members[0].wait_until("at the end of the switch", has_ended).await.unwrap();
     found
 }
 
 async fn wait_engine(members: &[Member], engine: Engine) {
     for member in members {
-        wait_until(member, &format!("{engine:?} serves"), async || member.engine().await == Some(engine)).await;
-    }
-}
-
-async fn wait_until(member: &Member, what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let deadline = Instant::now() + SWITCH_MAX;
-    while !condition().await {
-        if !member.runs() || Instant::now() > deadline {
-            panic!("{} has waited in vain for `{what}`: {:?}", member.name(), member.page("/readyz?verbose").await);
-        }
-        sleep(Duration::from_millis(100)).await;
+        member.wait_engine(engine).await.unwrap();
     }
 }
 
 /// Waits until `/readyz?verbose` contains this text.
 async fn wait_reason(member: &Member, text: &str) {
     let shows = async || member.page("/readyz?verbose").await.is_ok_and(|page| page.body.contains(text));
-    wait_until(member, text, shows).await;
-}
-
-/// Sends a signal to one process, which may have ended meanwhile.
-fn signal(process: u32, signal: rustix::process::Signal) {
-    let _ = rustix::process::kill_process(rustix::process::Pid::from_raw(process as i32).unwrap(), signal);
+    member.wait_until(&format!("saying `{text}`"), shows).await.unwrap();
 }
 
 /// What a member has logged since some moment.
@@ -165,12 +152,12 @@ impl Log {
 
 /// Returns the first of these members that reaches the step, within about a millisecond.
 async fn first_at(logs: &mut [Log], step: &str) -> usize {
-    let deadline = Instant::now() + SWITCH_MAX;
+    let deadline = Instant::now() + PATIENCE;
     loop {
         if let Some(first) = logs.iter_mut().position(|log| log.count(step) > 0) {
             return first;
         }
         assert!(Instant::now() < deadline, "no member has reached the step `{step}`");
-        sleep(Duration::from_millis(1)).await;
+        let_pass(Duration::from_millis(1), "a step may be shorter than the pause of `eventually`").await;
     }
 }

@@ -1,13 +1,12 @@
 //! What keeps a cluster from switching, and changes of the members before a switch.
 
 use local_cluster::members::{Engine, Member, Program, stock};
+use local_cluster::{Signal, let_pass};
 use proto::etcd::cluster_client::ClusterClient;
 use proto::etcd::maintenance_client::MaintenanceClient;
 use proto::etcd::{MemberAddRequest, MemberPromoteRequest, MemberRemoveRequest, MoveLeaderRequest, StatusRequest};
-use rustix::process::Signal;
-use tokio::time::sleep;
 
-use super::{AFTER, Log, begin_switch, fill, first_at, outcome, setup, signal, three, tried, wait_engine, wait_reason};
+use super::{AFTER, Log, begin_switch, fill, first_at, outcome, setup, three, tried, wait_engine, wait_reason};
 
 /// One member's limit on the pause holds the switch back until another member, which has said `Ready`, is reverted.
 #[tokio::test]
@@ -23,7 +22,7 @@ async fn a_reverted_member_prevents_the_pause() {
     members[2].set_variable("ETCD_SWITCH_PAUSE_MAX", "5m");
     members[2].replace(Program::Ours).await.unwrap();
     wait_reason(&members[2], &format!("the node of {} does not", members[0].peer_endpoint())).await;
-    sleep(3 * AFTER).await;
+    let_pass(3 * AFTER, "no switch may begin meanwhile").await;
     assert!(logs.iter_mut().all(|log| log.count("stopping") == 0));
 
     // The roll-back of kubeadm also puts back an older directory, which has no node.
@@ -45,7 +44,7 @@ async fn a_member_added_just_before_the_stop_aborts_the_switch() {
     let mut logs = begin_switch(&members, Engine::Journal).await;
     let first = first_at(&mut logs, "joining").await;
     let supervisor = members[first].pid().unwrap();
-    signal(supervisor, Signal::STOP);
+    Signal::Stop.send_to(supervisor);
     for log in logs.chunks_mut(1) {
         first_at(log, "joining").await;
     }
@@ -53,7 +52,7 @@ async fn a_member_added_just_before_the_stop_aborts_the_switch() {
     // The paused member may have been etcd's leader.
     writer.wait_for_write(next).await.unwrap();
     let added = add(next, "http://127.0.0.1:1").await;
-    signal(supervisor, Signal::CONT);
+    Signal::Continue.send_to(supervisor);
     assert_eq!(outcome(&members, Engine::Journal).await, Engine::Etcd);
     let why = std::fs::read_to_string(tried(next)).unwrap();
     assert!(why.contains(&format!("member {added:x} has no node")), "{why}");
@@ -129,14 +128,9 @@ async fn a_directory_from_before_the_switch_says_what_to_do() {
 
 /// Adds a learner, and returns its id.
 async fn add(through: &Member, url: &str) -> u64 {
-    let (mut cluster, mut id) = (ClusterClient::new(through.channel()), None);
-    let is_added = async || {
-        let added = cluster.member_add(MemberAddRequest { peer_ur_ls: vec![url.into()], is_learner: true }).await;
-        id = added.ok().and_then(|added| added.into_inner().member).map(|member| member.id);
-        id.is_some()
-    };
-    through.wait_until("adding a member", is_added).await.unwrap();
-    id.unwrap()
+    let request = MemberAddRequest { peer_ur_ls: vec![url.into()], is_learner: true };
+    let add = async || ClusterClient::new(through.channel()).member_add(request.clone()).await;
+    through.wait_until("adding a member", add).await.unwrap().into_inner().member.unwrap().id
 }
 
 /// Cluster API replaces each machine: it adds a member, promotes it, moves the leader, and removes the old member.

@@ -6,7 +6,7 @@ use anyhow::ensure;
 use tokio::time::{Instant, sleep};
 
 use super::super::{Comparison, Figure, Plan, Table, median, print_step, range};
-use local_cluster::{Deployment, get};
+use local_cluster::{Deployment, Timers, get};
 
 pub const NAMES: [&str; 1] = ["ephemeral_ready"];
 
@@ -15,7 +15,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 
 pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     print_step(format!("{STARTS} starts of an adapter with --ephemeral"));
-    let deployment = Deployment::ephemeral().below(&plan.dir).prepare().await?;
+    let deployment = Deployment::ephemeral().timers(Timers::Production).below(&plan.dir).prepare().await?;
     let adapter = &deployment[0];
     let mut times = Vec::new();
     for _ in 0..STARTS {

@@ -11,7 +11,7 @@ use futures::future::try_join_all;
 use journal_client::transport::TcpConnector;
 use journal_client::{Cluster, ReadJournal, Settings};
 use local_cluster::members::{Program, Stock};
-use local_cluster::{Deployment, Options, Server, Setup, Signal, build_peer};
+use local_cluster::{Deployment, Options, Server, Setup, Signal, Timers, build_peer};
 use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::task::{JoinHandle, JoinSet};
@@ -116,7 +116,7 @@ impl Shape {
                 }
                 Ok(scene)
             }
-            Shape::Members => Deployment::members(3).below(&plan.dir).start().await,
+            Shape::Members => Deployment::members(3).timers(Timers::Production).below(&plan.dir).start().await,
             Shape::Etcd => {
                 let stock = Stock::build(&plan.repository, "3.7")?.context("etcd could not be built here")?;
                 scene::etcd_setup(plan, &stock).start_as(Program::Stock).await

@@ -11,7 +11,7 @@ use etcd_state::command::{self, Command};
 use futures::{StreamExt, TryStreamExt, stream};
 use journal_client::{ReadJournal, Registered, RemoteJournal};
 use local_cluster::members::{Program, Stock};
-use local_cluster::{Deployment, Server, Setup};
+use local_cluster::{Deployment, Server, Setup, Timers};
 use proto::etcd::{PutRequest, RequestOp, TxnRequest, request_op};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -51,7 +51,7 @@ pub fn wanted(plan: &Plan, adapters: usize, figures: &[&str]) -> bool {
 }
 
 pub fn adapter_setup(plan: &Plan, count: usize) -> Setup {
-    Deployment::separate(count).below(&plan.dir).stores_in_memory().flags([QUOTA])
+    Deployment::separate(count).timers(Timers::Production).below(&plan.dir).stores_in_memory().flags([QUOTA])
 }
 
 pub fn etcd_setup(plan: &Plan, stock: &Stock) -> Setup {
@@ -59,7 +59,11 @@ pub fn etcd_setup(plan: &Plan, stock: &Stock) -> Setup {
 }
 
 pub fn members_setup(plan: &Plan, stock: &Stock, count: usize) -> Setup {
-    Deployment::members(count).below(&plan.dir).stock(stock.clone()).flags([QUOTA, "--log-level=error"])
+    Deployment::members(count)
+        .timers(Timers::Production)
+        .below(&plan.dir)
+        .stock(stock.clone())
+        .flags([QUOTA, "--log-level=error"])
 }
 
 pub async fn adapters(plan: &Plan, count: usize) -> anyhow::Result<Deployment> {

@@ -4,7 +4,7 @@ use std::process::Stdio;
 
 use anyhow::{Context, ensure};
 use etcd_replica::partitions::Tier;
-use local_cluster::{Deployment, tempdir_in_memory};
+use local_cluster::{Deployment, Timers, tempdir_in_memory};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 
@@ -22,7 +22,7 @@ pub fn name(tier: &Tier) -> String {
 pub async fn measure(plan: &Plan, tier: &Tier, table: &mut Table) -> anyhow::Result<()> {
     print_step(format!("chaos tier-check {}", tier.name));
     let memory = tempdir_in_memory().context("not enough memory for the adapter's store")?;
-    let deployment = Deployment::separate(0).below(&plan.dir).start().await?;
+    let deployment = Deployment::separate(0).timers(Timers::Production).below(&plan.dir).start().await?;
     let cluster = deployment.cluster();
     // This also waits until the cluster can create journals.
     cluster.create_adapters_journal().await?;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use futures::{StreamExt, TryStreamExt, stream};
 use journal_client::{ReadJournal, Registered, RemoteJournal};
-use local_cluster::{Adapter, Deployment, Options, procfs, tempdir_in_memory};
+use local_cluster::{Adapter, Deployment, Options, Timers, procfs, tempdir_in_memory};
 use proto::etcd::{PutRequest, RangeRequest, RequestOp, TxnRequest, request_op};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -128,8 +128,14 @@ impl LargeStore {
         print_step(format!("journal nodes: {nodes}, each with at most {:.1} GB of disk", gb(quota)));
         let nodes = Options { nodes: Some(nodes), flags: vec![format!("--disk-quota={quota}")], ..Options::default() };
         let flags = ["--quota-backend-bytes=-1".into(), format!("--checkpoint-tail-bytes={checkpoint_tail_bytes}")];
-        let deployment =
-            Deployment::separate(1).below(&plan.dir).stores_in_memory().nodes(nodes).flags(flags).start().await?;
+        let deployment = Deployment::separate(1)
+            .timers(Timers::Production)
+            .below(&plan.dir)
+            .stores_in_memory()
+            .nodes(nodes)
+            .flags(flags)
+            .start()
+            .await?;
         let (journal, logs) = (deployment.cluster().journal("kubernetes").await?, plan.dir.join(name));
         Ok(LargeStore { adapter: deployment[0].clone(), deployment, journal, samples: RefCell::default(), logs })
     }
