@@ -158,8 +158,8 @@ fn messages() -> Vec<Vec<u8>> {
     let membership = peer::Membership {
         configs: vec![peer::VoterSet { node_ids: vec![1, 2] }],
         members: vec![
-            peer::Member { node_id: 1, name: "n1".into(), address: "a:1".into() },
-            peer::Member { node_id: 2, name: "n2".into(), address: "b:1".into() },
+            peer::Member { node_id: 1, name: "n1".into(), address: "a:1".into(), kind: 0 },
+            peer::Member { node_id: 2, name: "n2".into(), address: "b:1".into(), kind: 0 },
         ],
     };
     let vote = peer::Vote { term: 3, node_id: 1, committed: true };
@@ -231,7 +231,7 @@ fn states() -> Vec<Vec<u8>> {
     use crate::state::{
         BeginCheckpoint, Command, FilledFrom, JournalRecord, Member, Registered, Retention, Stage, TrimPolicy,
     };
-    let voters = [(1, Member { name: "n1".into(), address: "a:1".into() })];
+    let voters = [(1, Member::separate("n1", "a:1"))];
     let commands = [
         Command::Trim { before: 7 },
         Command::Found { members: voters.clone().into() },

@@ -9,11 +9,11 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use journal_client::tls::Handshakes;
 use journal_client::transport::{self, ChannelOptions};
-use journal_client::{Cluster, Connector, Settings, Survey};
+use journal_client::{Cluster, Connector, Settings};
 use proto::journal::retirement_server::RetirementServer;
 use proto::journal::{catalogue_server::CatalogueServer, cluster_server::ClusterServer, journal_server::JournalServer};
 use proto::peer::peer_server::PeerServer;
-use proto::{NodeId, Trouble};
+use proto::{NodeId, NodeKind, Trouble};
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -29,7 +29,7 @@ use crate::api::{
     ServiceGate, add_standard_services,
 };
 use crate::config::{Config, Start};
-use crate::identity::{DirLock, Identity};
+use crate::identity::{DirLock, Identity, NodeFile};
 use crate::journal::repair::registry::Repairs;
 use crate::journal::{Admission, Limits, NODE_INFLIGHT_BYTES, Pace, RINGS_MAX, Shared};
 use crate::node::catalogue::Groups;
@@ -72,14 +72,28 @@ fn unusable(error: impl Into<anyhow::Error>) -> Failure {
 }
 
 /// Refuses the data directory of another node. A copy would run with that node's id, and the node of this name would
-/// never be replaced. The node of a member of the program `etcd` is named after its address, which may change.
-fn check_name(identity: &Identity, config: &Config) -> Result<(), Failure> {
-    let (file, own, dir) = (identity.file(), &config.name, config.data_dir.display());
-    let Some(name) = file.name().filter(|name| name != own && !Survey::is_etcd_member(own)) else { return Ok(()) };
-    let why = format!(
-        "{dir} is the data directory of the node `{name}`, but this node is `{own}`: correct --name or --data-dir. If \
-         the directory is a copy, move it away: `{own}` then starts empty, and the cluster takes it in"
-    );
+/// never be replaced. A managed node may change its name, because its program may name it after its address.
+fn check_owner(file: &NodeFile, config: &Config) -> Result<(), Failure> {
+    let Some(listed) = file.own() else { return Ok(()) };
+    let dir = config.data_dir.display();
+    let name = &listed.name;
+    let own = &config.name;
+    let why = match (listed.kind, config.kind) {
+        (NodeKind::Managed, NodeKind::Managed) => return Ok(()),
+        (NodeKind::Separate, NodeKind::Separate) if name == own => return Ok(()),
+        (NodeKind::Separate, NodeKind::Separate) => format!(
+            "{dir} is the data directory of the node `{name}`, but this node is `{own}`: correct --name or --data-dir. \
+             If the directory is a copy, move it away: `{own}` then starts empty, and the cluster takes it in"
+        ),
+        (NodeKind::Managed, NodeKind::Separate) => {
+            format!(
+                "{dir} is the data directory of the node `{name}`, which another program manages: start that program"
+            )
+        }
+        (NodeKind::Separate, NodeKind::Managed) => {
+            format!("{dir} is the data directory of the separate node `{name}`: only journal-server can run it")
+        }
+    };
     Err(failure(ExitReason::DataDir, why))
 }
 
@@ -118,7 +132,7 @@ impl Server {
             let (env, data_dir) = (env.clone(), data_dir.clone());
             env.clone().blocking(move || Identity::open(env, &data_dir)).await.map_err(unusable)?
         };
-        check_name(&identity, &config)?;
+        check_owner(&identity.file(), &config)?;
         let retired = RetiredLogs::find(env.clone(), &data_dir).await.map_err(unusable)?;
         // A node that has retired waits to be added, as with `--join`.
         if config.start == Start::Resume && identity.cluster().is_none() && retired.listed().is_empty() {
@@ -151,8 +165,15 @@ impl Server {
             .map_err(|error| failure(ExitReason::Config, error))?;
         let live_view = LiveView::new(cluster.admin());
         let dial: Arc<dyn Dial> = Arc::new(Dialer { connector, tasks: tasks.clone(), stop: stop.clone() });
-        let forming =
-            Forming::new(identity.clone(), &config.name, &advertise, &config.start, dial.clone(), env.rng.clone());
+        let forming = Forming::new(
+            identity.clone(),
+            &config.name,
+            config.kind,
+            &advertise,
+            &config.start,
+            dial.clone(),
+            env.rng.clone(),
+        );
         let (publish_context, context) = watch::channel(None);
         let (publish_groups, groups) = watch::channel(None);
         let repairs = Arc::new(Repairs::default());
@@ -395,8 +416,9 @@ impl Opening {
                 }
             });
         }
-        let own =
-            |m: &crate::identity::Member| (m.node_id.0, Member { name: m.name.clone(), address: m.address.clone() });
+        let own = |m: &crate::identity::Member| {
+            (m.node_id.0, Member { name: m.name.clone(), address: m.address.clone(), kind: m.kind })
+        };
         let voters = match cluster.origin {
             crate::identity::Origin::Joined => Default::default(),
             _ => cluster.members.iter().map(own).collect(),
@@ -494,5 +516,30 @@ async fn upkeep() {
     loop {
         tokio::time::sleep(crate::process::metrics::UPKEEP).await;
         crate::process::metrics::handle().run_upkeep();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::JournalId;
+
+    use super::*;
+    use crate::identity;
+
+    #[test]
+    fn a_directory_is_run_only_by_a_node_of_its_kind() {
+        let config = Config::load(["node", "--name=a", "--data-dir=."], Default::default()).unwrap();
+        let may_run = |listed_name: &str, listed_kind, kind| {
+            let node_id = NodeId(1);
+            let name = listed_name.to_owned();
+            let listed = identity::Member { node_id, name, address: "h:1".into(), voter: true, kind: listed_kind };
+            let file = NodeFile { groups: [(JournalId::SYSTEM, vec![listed])].into(), ..NodeFile::new(node_id) };
+            check_owner(&file, &Config { kind, ..config.clone() }).is_ok()
+        };
+        assert!(may_run("a", NodeKind::Separate, NodeKind::Separate));
+        assert!(!may_run("b", NodeKind::Separate, NodeKind::Separate));
+        assert!(may_run("b", NodeKind::Managed, NodeKind::Managed));
+        assert!(!may_run("a", NodeKind::Managed, NodeKind::Separate));
+        assert!(!may_run("a", NodeKind::Separate, NodeKind::Managed));
     }
 }

@@ -13,6 +13,7 @@ mod status;
 mod trouble;
 mod types;
 
+pub use journal::NodeKind;
 pub use mark::Mark;
 pub use trouble::Trouble;
 pub use types::{InvalidName, JournalId, JournalName, Lineage, NodeId, Position};

@@ -182,8 +182,8 @@ fn node_config(settings: &Settings, plan: &NodePlan) -> anyhow::Result<Config> {
     let read = |name: &&str| Some(((*name).to_owned(), std::env::var(name).ok()?));
     let variables: BTreeMap<String, String> = NODE_VARIABLES.iter().filter_map(read).collect();
     let mut config = Config::load(["node", "--name=node", "--data-dir=."], variables)?;
-    // A node is named after its address, because some tools renumber the names of members. Adapters recognize the
-    // node of a member by such a name.
+    config.kind = proto::NodeKind::Managed;
+    // A node is named after its address, because some tools renumber the names of members.
     config.name.clone_from(&plan.address);
     config.advertise.clone_from(&settings.address);
     config.data_dir = Directory::of(settings).node;

@@ -2,9 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use journal_client::Survey;
 use journal_log::disk::real::RealFs;
 use journal_server::identity::NodeFile;
+use proto::NodeKind;
 
 use super::peers::nodes_in;
 
@@ -29,7 +29,7 @@ pub fn nodes(places: &[String]) -> Option<String> {
     own.iter().chain(places).find_map(|dir| {
         let file = NodeFile::load(&RealFs, &Path::new(dir).join("node")).ok()?;
         let addresses: Vec<&str> = nodes_in(&file).iter().map(|node| node.address.as_str()).collect();
-        nodes_in(&file).iter().any(|node| Survey::is_etcd_member(&node.name)).then(|| addresses.join(","))
+        nodes_in(&file).iter().any(|node| node.kind == NodeKind::Managed).then(|| addresses.join(","))
     })
 }
 

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
+use proto::NodeKind;
 use proto::journal::{Members, NamedNode, RetiredDirectory};
 
 use super::{Admin, NodeStatus};
@@ -57,7 +58,9 @@ impl Survey {
         let lists: BTreeMap<u64, &NodeStatus> = listing.map(|node| (node.list_hash, node)).collect();
         let complete = |first: &NodeStatus| -> Result<Vec<NamedNode>, String> {
             let present = |listed: &NamedNode| match self.at(listed)? {
-                node if node.list_hash == first.list_hash => Ok(NamedNode { node_id: node.node_id, ..listed.clone() }),
+                node if node.list_hash == first.list_hash => {
+                    Ok(NamedNode { node_id: node.node_id, kind: node.kind, ..listed.clone() })
+                }
                 node => Err(format!(
                     "{} and {} were not started with the same initial-cluster and cluster-token",
                     first.name, node.name
@@ -87,8 +90,8 @@ impl Survey {
     /// but are not returned, because their data is accounted for.
     pub fn lost_voters(&self, cluster_id: &str) -> Result<Vec<NamedNode>, String> {
         let members = self.membership(cluster_id).ok_or(format!("no node that answers knows cluster {cluster_id}"))?;
-        if let Some(node) = members.nodes.iter().find(|node| Survey::is_etcd_member(&node.name)) {
-            return Err(format!("{} belongs to a member of the program `etcd`, which is never retired", node.name));
+        if let Some(node) = members.nodes.iter().find(|node| node.kind() == NodeKind::Managed) {
+            return Err(format!("{} is managed by another program, and is never retired", node.name));
         }
         let lost = self.lost_of(members)?;
         // The successors of nodes that were given up may have addresses that a survivor does not know.
@@ -96,11 +99,6 @@ impl Survey {
             self.initial_cluster()?;
         }
         Ok(lost)
-    }
-
-    /// Whether a node of this name belongs to a member of the drop-in `etcd`. Only these are named after an address.
-    pub fn is_etcd_member(node_name: &str) -> bool {
-        node_name.contains(':')
     }
 
     /// For how long no answering node of the cluster has seen a working leader of the catalogue. At most the uptime of
@@ -216,7 +214,8 @@ mod tests {
 
     /// Node 1 and node 11 are both `n1`, before and after the loss of its disk.
     fn named(node_id: u64) -> NamedNode {
-        NamedNode { node_id, name: format!("n{}", node_id % 10), address: format!("h:{}", node_id % 10) }
+        let number = node_id % 10;
+        NamedNode { node_id, name: format!("n{number}"), address: format!("h:{number}"), ..NamedNode::default() }
     }
 
     fn empty(node_id: u64) -> NodeStatus {
@@ -310,10 +309,13 @@ mod tests {
     }
 
     #[test]
-    fn the_cluster_of_etcd_members_is_never_lost() {
-        let mut survivor = survivor();
-        survivor.membership.as_mut().unwrap().nodes[2].name = "h:3".into();
-        assert!(lost([empty(11), empty(12), survivor]).unwrap_err().contains("`etcd`"));
+    fn a_cluster_with_a_managed_node_is_never_lost() {
+        // The kind of a node whose data is gone counts, too.
+        for managed in [0, 2] {
+            let mut survivor = survivor();
+            survivor.membership.as_mut().unwrap().nodes[managed].set_kind(NodeKind::Managed);
+            assert!(lost([empty(11), empty(12), survivor]).unwrap_err().contains("is never retired"));
+        }
     }
 
     #[test]

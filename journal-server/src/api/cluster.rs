@@ -5,10 +5,9 @@ use std::sync::Arc;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use journal_client::Survey;
 use proto::journal::{self as wire, change_members_request, cluster_server};
 use proto::peer::control_request;
-use proto::{JournalName, NodeId};
+use proto::{JournalName, NodeId, NodeKind};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
@@ -84,6 +83,7 @@ impl cluster_server::Cluster for ClusterService {
                     reachable: own || self.node.reachable(NodeId(*node)),
                     quarantined: catalogue.quarantined.contains(node),
                     zone: record.zone.clone(),
+                    kind: record.member.kind.into(),
                 }
             })
             .collect();
@@ -215,7 +215,7 @@ impl ClusterService {
         // itself no longer lists that node. The group still has the node, because `system` is the last group to remove
         // a member.
         let members = context.groups.system().status().nodes;
-        let Some(Member { name, address }) = old.and_then(|old| members.get(&old)) else { return Ok(()) };
+        let Some(Member { name, address, .. }) = old.and_then(|old| members.get(&old)) else { return Ok(()) };
         let back = format!("`journal members replace {} {address}`", NodeId(node));
         let why = format!("this would also remove {name}, which the node was to replace: to keep {name}, use {back}");
         Err(Refusal::new(Reason::Invalid, why))
@@ -282,14 +282,17 @@ impl ClusterService {
             Change::SetAddress(set) => {
                 let record = context.groups.with_catalogue(|c| c.members.get(&set.node_id).cloned());
                 let old = record.ok_or_else(|| invalid("that node is not a member"))?.member;
-                // A wrong address can cost the majority that its correction needs. The node of a member of the program
-                // `etcd` follows the member list, which names a new address before the member moves there, as in etcd.
-                if !Survey::is_etcd_member(&old.name) {
+                // A wrong address can cost the majority that its correction needs. But the program of a managed node
+                // may announce a new address before the node moves there.
+                if old.kind == NodeKind::Separate {
                     self.node.check_address(set.node_id, &set.address).await?;
                 }
                 // A name that is the address moves with it, so that another node can join at the old address.
                 let name = if old.name == old.address { set.address.clone() } else { old.name };
-                MemberChange::SetAddress { node: set.node_id, member: Member { name, address: set.address } }
+                MemberChange::SetAddress {
+                    node: set.node_id,
+                    member: Member { name, address: set.address, kind: old.kind },
+                }
             }
         })
     }
@@ -369,7 +372,7 @@ mod tests {
 
     #[test]
     fn a_new_voter_is_removed_only_without_a_healthy_original() {
-        let member = |name: &str| Member { name: name.to_owned(), address: format!("{name}:1") };
+        let member = |name: &str| Member::separate(name, format!("{name}:1"));
         let mut state = GroupState::Catalogue(Catalogue::default());
         state.apply(1, &Command::Found { members: (1..=3).map(|node| (node, member("n"))).collect() });
         // Node 9 is to replace node 2, and then node 10 is to replace node 9. Neither new node ever starts, so node 10

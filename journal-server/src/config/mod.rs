@@ -17,6 +17,7 @@ use clap::ArgMatches;
 use journal_service::log::Log;
 pub use journal_service::settings::LoadError;
 use journal_service::settings::{GivenValues, environment};
+use proto::NodeKind;
 pub use settings::command;
 pub use values::SpaceThreshold;
 
@@ -35,6 +36,8 @@ pub const TICK: Duration = Duration::from_millis(200);
 pub struct Config {
     /// The node's display name. It also selects this node's entry in `--initial-cluster`.
     pub name: String,
+    /// No setting changes this. A program that runs a node as a part of itself sets [`NodeKind::Managed`].
+    pub kind: NodeKind,
     /// The failure domain of this machine. Empty if it shares none with another node.
     pub zone: String,
     /// Whether this node leads only as a last resort.
@@ -227,6 +230,7 @@ fn build(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> Result
         drain: given.get("drain-timeout", values::duration).unwrap_or_default(),
         notify_socket: environment.get("NOTIFY_SOCKET").cloned(),
         name,
+        kind: NodeKind::Separate,
         data_dir,
         listen,
         start,

@@ -20,7 +20,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use proto::NodeId;
+use proto::{NodeId, NodeKind};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::{Cluster, ClusterId, Member, NodeFile, Origin};
@@ -51,6 +51,7 @@ pub fn first(list: &InitialCluster) -> &str {
 pub struct ProbeAnswer {
     pub node_id: NodeId,
     pub name: String,
+    pub kind: NodeKind,
     pub cluster: Option<ClusterId>,
     pub list_hash: u64,
 }
@@ -84,6 +85,7 @@ pub enum Step {
 #[derive(Debug)]
 pub struct Forming {
     name: String,
+    kind: NodeKind,
     list: InitialCluster,
     hash: u64,
     answers: BTreeMap<String, Result<ProbeAnswer, String>>,
@@ -91,9 +93,10 @@ pub struct Forming {
 }
 
 impl Forming {
-    pub fn new(name: &str, list: &InitialCluster) -> Forming {
+    pub fn new(name: &str, kind: NodeKind, list: &InitialCluster) -> Forming {
         Forming {
             name: name.to_owned(),
+            kind,
             hash: list_hash(list),
             list: list.clone(),
             answers: BTreeMap::new(),
@@ -133,21 +136,21 @@ impl Forming {
         let mut members = Vec::new();
         let mut seen = BTreeSet::new();
         for (name, address) in &self.list.members {
-            let node_id = match (*name == self.name, self.answers.get(name)) {
-                (true, _) => own,
+            let (node_id, kind) = match (*name == self.name, self.answers.get(name)) {
+                (true, _) => (own, self.kind),
                 (false, None) => return Step::Wait(format!("{name} ({address}) has not answered yet")),
                 (false, Some(Err(why))) => {
                     return Step::Wait(format!("{name} ({address}) does not answer: {why}"));
                 }
                 (false, Some(Ok(probed))) => match self.objection_to(name, address, probed) {
                     Some(objection) => return Step::Wait(objection),
-                    None => probed.node_id,
+                    None => (probed.node_id, probed.kind),
                 },
             };
             if !seen.insert(node_id) {
                 return Step::Wait(format!("{name} ({address}) has id {node_id}, as does another listed node"));
             }
-            members.push(Member { node_id, name: name.clone(), address: address.clone(), voter: true });
+            members.push(Member { node_id, name: name.clone(), address: address.clone(), voter: true, kind });
         }
         if first(&self.list) == self.name {
             Step::Record(members)
@@ -301,11 +304,11 @@ mod tests {
 
         fn wipe(&mut self, name: &str) {
             let file = NodeFile::new(NodeId(self.draw()));
-            self.nodes.insert(name.into(), Node { file, forming: Forming::new(name, &self.list) });
+            self.nodes.insert(name.into(), Node { file, forming: Forming::new(name, NodeKind::Separate, &self.list) });
         }
 
         fn restart(&mut self, name: &str) {
-            self.nodes.get_mut(name).unwrap().forming = Forming::new(name, &self.list);
+            self.nodes.get_mut(name).unwrap().forming = Forming::new(name, NodeKind::Separate, &self.list);
         }
 
         fn probe(&mut self, from: &str, to: &str, lost: bool) {
@@ -313,6 +316,7 @@ mod tests {
             let probed = ProbeAnswer {
                 node_id: there.node_id,
                 name: to.into(),
+                kind: NodeKind::Separate,
                 cluster: there.cluster.as_ref().map(|cluster| cluster.id),
                 list_hash: list_hash(&self.list),
             };
@@ -502,6 +506,7 @@ mod tests {
         let valid_answer = |id: u64, name: &str| ProbeAnswer {
             node_id: NodeId(id),
             name: name.into(),
+            kind: NodeKind::Separate,
             cluster: None,
             list_hash: hash,
         };
@@ -517,7 +522,7 @@ mod tests {
             (Ok(valid_answer(2, "c")), "has id 0000000000000002, as does another"),
         ];
         for (answer, expected) in table {
-            let mut forming = Forming::new("a", &list);
+            let mut forming = Forming::new("a", NodeKind::Separate, &list);
             let Step::Wait(why) = forming.next(&file) else { panic!("the node forms a cluster without the others") };
             assert!(why.contains("b (b:1) has not answered yet"), "{why}");
             forming.on_answer("b", Ok(valid_answer(2, "b")));
@@ -537,6 +542,7 @@ mod tests {
             name: name.into(),
             address: format!("{name}:1"),
             voter: true,
+            kind: NodeKind::Separate,
         };
         let good = Offer {
             from: NodeId(1),

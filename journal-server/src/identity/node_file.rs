@@ -15,7 +15,7 @@
 //!          origin u8: 0 no cluster; 1 forming, offers outstanding; 2 formed; 3 joined
 //!          unless 0: cluster id u128, list hash u64, members
 //!          number of groups u32; of each: journal id u64, members
-//! members  number u32; of each: node id u64, voter u8 (0 or 1), name text, address text
+//! members  number u32; of each: node id u64, flags u8 (1 voter, 2 managed), name text, address text
 //! text     length u16, UTF-8
 //! ```
 //!
@@ -31,7 +31,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
-use proto::{JournalId, NodeId};
+use proto::{JournalId, NodeId, NodeKind};
 
 use super::ClusterId;
 use journal_log::disk::Fs;
@@ -76,6 +76,7 @@ pub struct Member {
     pub name: String,
     pub address: String,
     pub voter: bool,
+    pub kind: NodeKind,
 }
 
 /// Why bytes are not a node file.
@@ -95,6 +96,9 @@ const MAGIC: [u8; 8] = *b"JNLNODE\n";
 /// A newer version may be written only from the feature level that brings it, so that a node can go back until then.
 const VERSION: u32 = 1;
 const HEADER_BYTES: usize = 20;
+/// The bits in the flags of a member.
+const VOTER: u8 = 1;
+const MANAGED: u8 = 2;
 /// The unit in which a disk loses data, in bytes. The two copies have no block in common.
 const BLOCK: usize = 4096;
 
@@ -107,11 +111,11 @@ impl NodeFile {
         NodeFile { node_id, cluster: None, groups: BTreeMap::new() }
     }
 
-    /// The name under which the cluster knows this node. `None` until the node has stored a membership that lists it.
-    pub fn name(&self) -> Option<&str> {
+    /// This node as the cluster knows it. `None` until the node has stored a membership that lists it.
+    pub fn own(&self) -> Option<&Member> {
         let founders = self.cluster.iter().flat_map(|cluster| &cluster.members);
         let mut members = self.groups.values().flatten().chain(founders);
-        members.find(|member| member.node_id == self.node_id).map(|member| member.name.as_str())
+        members.find(|member| member.node_id == self.node_id)
     }
 
     /// Reads the file; blocks.
@@ -283,7 +287,12 @@ fn encode_members(members: &[Member], out: &mut Vec<u8>) {
     encode_count(members.len(), out);
     for member in members {
         out.extend_from_slice(&member.node_id.0.to_le_bytes());
-        out.push(u8::from(member.voter));
+        let voter = if member.voter { VOTER } else { 0 };
+        let kind = match member.kind {
+            NodeKind::Separate => 0,
+            NodeKind::Managed => MANAGED,
+        };
+        out.push(voter | kind);
         encode_text(&member.name, out);
         encode_text(&member.address, out);
     }
@@ -335,13 +344,15 @@ impl<'a> Reader<'a> {
     fn members(&mut self) -> Result<Vec<Member>, NodeFileError> {
         let mut members = Vec::new();
         for _ in 0..self.u32()? {
+            let node_id = NodeId(self.u64()?);
+            let flags = self.u8()?;
+            if flags & !(VOTER | MANAGED) != 0 {
+                return Err(NodeFileError::Damaged("a member has an unknown flag"));
+            }
             members.push(Member {
-                node_id: NodeId(self.u64()?),
-                voter: match self.u8()? {
-                    0 => false,
-                    1 => true,
-                    _ => return Err(NodeFileError::Damaged("a member is neither voter nor learner")),
-                },
+                node_id,
+                voter: flags & VOTER != 0,
+                kind: if flags & MANAGED == 0 { NodeKind::Separate } else { NodeKind::Managed },
                 name: self.text()?,
                 address: self.text()?,
             });
@@ -357,12 +368,9 @@ mod tests {
     use proptest::prelude::*;
 
     fn any_member() -> impl Strategy<Value = Member> {
-        (any::<u64>(), "\\PC{0,20}", "[a-z.:0-9]{0,30}", any::<bool>()).prop_map(|(id, name, address, voter)| Member {
-            node_id: NodeId(id),
-            name,
-            address,
-            voter,
-        })
+        let kind = prop_oneof![Just(NodeKind::Separate), Just(NodeKind::Managed)];
+        (any::<u64>(), "\\PC{0,20}", "[a-z.:0-9]{0,30}", any::<bool>(), kind)
+            .prop_map(|(id, name, address, voter, kind)| Member { node_id: NodeId(id), name, address, voter, kind })
     }
 
     fn any_members() -> impl Strategy<Value = Vec<Member>> {
@@ -421,13 +429,15 @@ mod tests {
     /// Files of the first version must be readable for ever.
     #[test]
     fn the_format_is_the_documented_one() {
+        let member =
+            |id, voter, kind| Member { node_id: NodeId(id), name: "a".into(), address: "h:1".into(), voter, kind };
         let file = NodeFile {
             node_id: NodeId(0x0102_0304_0506_0708),
             cluster: Some(Cluster {
                 id: ClusterId(9),
                 origin: Origin::Formed,
                 list_hash: 10,
-                members: vec![Member { node_id: NodeId(11), name: "a".into(), address: "h:1".into(), voter: true }],
+                members: vec![member(11, true, NodeKind::Separate), member(12, false, NodeKind::Managed)],
             }),
             groups: BTreeMap::from([(JournalId::SYSTEM, vec![])]),
         };
@@ -435,7 +445,8 @@ mod tests {
             &[8, 7, 6, 5, 4, 3, 2, 1, 2][..],
             &[9, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0],
             &[10, 0, 0, 0, 0, 0, 0, 0],
-            &[1, 0, 0, 0, 11, 0, 0, 0, 0, 0, 0, 0, 1, 1, 0, b'a', 3, 0, b'h', b':', b'1'],
+            &[2, 0, 0, 0, 11, 0, 0, 0, 0, 0, 0, 0, 1, 1, 0, b'a', 3, 0, b'h', b':', b'1'],
+            &[12, 0, 0, 0, 0, 0, 0, 0, 2, 1, 0, b'a', 3, 0, b'h', b':', b'1'],
             &[1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0],
         ]
         .concat();

@@ -105,6 +105,7 @@ pub fn members(file: &NodeFile) -> Option<wire::Members> {
         node_id: it.node_id.0,
         name: it.name.clone(),
         address: it.address.clone(),
+        kind: it.kind.into(),
     });
     let node_ids = members.iter().filter(|it| it.voter).map(|it| it.node_id.0).collect();
     Some(wire::Members { nodes: nodes.collect(), voters: vec![wire::Voters { node_ids }], term: 0, end: 0 })

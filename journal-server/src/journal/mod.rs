@@ -552,6 +552,7 @@ async fn note_members(
             name: member.name.clone(),
             address: member.address.clone(),
             voter: voters(node),
+            kind: member.kind,
         };
         let members: Vec<identity::Member> = status.nodes.iter().map(member).collect();
         if !members.is_empty()

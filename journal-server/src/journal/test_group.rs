@@ -48,7 +48,7 @@ impl Admission for AdmitAll {
 pub fn shared(failed: mpsc::Sender<Failure>) -> (Arc<Shared>, BTreeMap<u64, Member>) {
     let env = Env { drive: Drive::Tasks, ..Env::production(FaultDisk::new(1).mount()) };
     let identity = Identity::open(env.clone(), Path::new("/node")).unwrap();
-    let member = Member { name: "n1".into(), address: "n1:1".into() };
+    let member = Member::separate("n1", "n1:1");
     let voters = BTreeMap::from([(identity.node_id().0, member)]);
     let shared = Arc::new(Shared {
         env,

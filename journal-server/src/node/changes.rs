@@ -138,7 +138,7 @@ mod tests {
     const MOMENT: Duration = Duration::from_millis(500);
 
     fn member(id: u64) -> Member {
-        Member { name: format!("n{id}"), address: format!("h{id}:1") }
+        Member::separate(format!("n{id}"), format!("h{id}:1"))
     }
 
     fn status(term: u64, leader: Option<u64>) -> ReplicaStatus {

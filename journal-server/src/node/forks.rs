@@ -13,10 +13,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use journal_client::Survey;
 use proto::journal::{Fork, JournalInfo, Stage};
 use proto::peer::{Comparison, control_reply, control_request};
-use proto::{JournalId, NodeId, Trouble};
+use proto::{JournalId, NodeId, NodeKind, Trouble};
 use tokio::time::{Instant, sleep};
 
 use crate::node::catalogue::Groups;
@@ -33,20 +32,23 @@ const ELECTIONS: u32 = 2;
 const SURVEY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// What the operator of a quarantined node must know.
-pub fn advice_when_quarantined(name: &str) -> &'static str {
-    if Survey::is_etcd_member(name) {
-        "this node lost what it had acknowledged: once the other members work without it and none reports `forked`, \
-         remove this member, move its data directory away, and add it again (members.md)"
-    } else {
-        "this node lost what it had acknowledged: do not wipe it. Unless replace-after is 0, it sets its data aside \
-         and joins under a new id, once a majority works without it (members.md)"
+pub fn advice_when_quarantined(kind: NodeKind) -> &'static str {
+    match kind {
+        NodeKind::Managed => {
+            "this node lost what it had acknowledged: once the other members work without it and none reports \
+             `forked`, remove this member, move its data directory away, and add it again (members.md)"
+        }
+        NodeKind::Separate => {
+            "this node lost what it had acknowledged: do not wipe it. Unless replace-after is 0, it sets its data \
+             aside and joins under a new id, once a majority works without it (members.md)"
+        }
     }
 }
 
 /// Runs while the node's groups run.
 pub async fn watch(retirement: Arc<Retirement>, groups: Arc<Groups>, check: Check) {
     let (peers, config) = (&groups.shared().peers, &retirement.config);
-    let may_heal = !config.replace_after.is_zero() && !Survey::is_etcd_member(&config.name);
+    let may_heal = !config.replace_after.is_zero() && config.kind == NodeKind::Separate;
     let hold = ELECTIONS * config.raft.election_max;
     let (mut quarantined, mut outvoted, mut is_spared) = (Since::default(), Since::default(), Since::default());
     loop {
@@ -76,8 +78,11 @@ pub async fn watch(retirement: Arc<Retirement>, groups: Arc<Groups>, check: Chec
 
 /// Runs in place of the groups on a node that has started with a recorded fork.
 pub async fn keep(retirement: &Retirement, fork: &Fork, check: Check) {
-    let is_member = Survey::is_etcd_member(&retirement.config.name);
-    let afterwards = if is_member { ", and only then replace this member" } else { "" };
+    let kind = retirement.config.kind;
+    let afterwards = match kind {
+        NodeKind::Separate => "",
+        NodeKind::Managed => ", and only then replace this member",
+    };
     let why = format!(
         "the majority has another history of `{}` from position {} on, and this node may hold the only copy of \
          acknowledged writes: do not wipe it. Run `etcd-adapter recover`{afterwards} (lost-majority.md)",
@@ -85,7 +90,7 @@ pub async fn keep(retirement: &Retirement, fork: &Fork, check: Check) {
     );
     tracing::error!(trouble = %Trouble::FORKED, "this node runs no journal: {why}");
     check.not_ready(Trouble::FORKED, why);
-    if !is_member {
+    if kind == NodeKind::Separate {
         let ends_fork = |it: &JournalInfo| {
             let is_related = [0, it.lineage].contains(&fork.lineage) || it.replaces.contains(&fork.lineage);
             it.stage() == Stage::Published && it.generation > fork.generation && is_related

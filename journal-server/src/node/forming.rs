@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use proto::peer::{self as wire, peer_client::PeerClient};
-use proto::{NodeId, Trouble};
+use proto::{NodeId, NodeKind, Trouble};
 use tonic::metadata::MetadataMap;
 
 use crate::config::{InitialCluster, Start};
@@ -27,6 +27,7 @@ pub struct Forming(Arc<Inner>);
 struct Inner {
     identity: Identity,
     name: String,
+    kind: NodeKind,
     address: String,
     list: Option<InitialCluster>,
     dial: Arc<dyn Dial>,
@@ -34,13 +35,21 @@ struct Inner {
 }
 
 impl Forming {
-    pub fn new(identity: Identity, name: &str, address: &str, start: &Start, dial: Arc<dyn Dial>, rng: Rng) -> Self {
+    pub fn new(
+        identity: Identity,
+        name: &str,
+        kind: NodeKind,
+        address: &str,
+        start: &Start,
+        dial: Arc<dyn Dial>,
+        rng: Rng,
+    ) -> Self {
         let list = match start {
             Start::Form(list) => Some(list.clone()),
             Start::Join | Start::Resume => None,
         };
         let (name, address) = (name.to_owned(), address.to_owned());
-        Forming(Arc::new(Inner { identity, name, address, list, dial, rng }))
+        Forming(Arc::new(Inner { identity, name, kind, address, list, dial, rng }))
     }
 
     fn list_hash(&self) -> u64 {
@@ -54,6 +63,7 @@ impl Forming {
         wire::ProbeReply {
             node_id: self.0.identity.node_id().0,
             name: self.0.name.clone(),
+            kind: self.0.kind.into(),
             address: self.0.address.clone(),
             cluster_id: cluster.map(|id| id.to_string()).unwrap_or_default(),
             list_hash: self.list_hash(),
@@ -70,8 +80,13 @@ impl Forming {
         let from = handshake::read_from(metadata)?;
         let cluster = request.cluster_id.parse::<ClusterId>();
         let cluster = cluster.map_err(|_| Refusal::new(Reason::Invalid, "the offer's cluster id cannot be read"))?;
-        let member =
-            |m: wire::Member| Member { node_id: NodeId(m.node_id), name: m.name, address: m.address, voter: true };
+        let member = |m: wire::Member| Member {
+            node_id: NodeId(m.node_id),
+            kind: m.kind(),
+            name: m.name,
+            address: m.address,
+            voter: true,
+        };
         let offer = Offer {
             from,
             cluster,
@@ -99,9 +114,9 @@ impl Forming {
 
     // ---- asking ----------------------------------------------------------------------------
 
-    /// Admits the joining node at `address` to this cluster, whose feature level is `level`. Returns the node's id and
-    /// name.
-    pub async fn admit(&self, address: &str, members: Vec<Member>, level: u32) -> Result<(u64, String), Refusal> {
+    /// Admits the joining node at `address` to this cluster, whose feature level is `level`. Returns what the node
+    /// has answered to the probe.
+    pub async fn admit(&self, address: &str, members: Vec<Member>, level: u32) -> Result<ProbeAnswer, Refusal> {
         let not_ready = |why: String| Refusal::new(Reason::NotReady, format!("{address}: {why}"));
         let probed = self.ask(address).await.map_err(not_ready)?;
         let ours = self.0.identity.cluster_id();
@@ -113,7 +128,7 @@ impl Forming {
         let request = wire::OfferRequest { join: true, level, ..self.offer_out(cluster, &members) };
         let reply = self.send_offer(address, request).await.map_err(not_ready)?;
         if reply.accepted {
-            Ok((probed.node_id.0, probed.name))
+            Ok(probed)
         } else {
             Err(Refusal::new(Reason::Invalid, format!("{address}: {}", reply.why)))
         }
@@ -132,7 +147,7 @@ impl Forming {
             self.0.identity.in_cluster().await;
             return;
         };
-        let mut forming = plan::Forming::new(&self.0.name, &list);
+        let mut forming = plan::Forming::new(&self.0.name, self.0.kind, &list);
         let mut last_reason = String::new();
         loop {
             match forming.next(&self.0.identity.file()) {
@@ -197,8 +212,12 @@ impl Forming {
     }
 
     fn offer_out(&self, cluster: ClusterId, members: &[Member]) -> wire::OfferRequest {
-        let member =
-            |m: &Member| wire::Member { node_id: m.node_id.0, name: m.name.clone(), address: m.address.clone() };
+        let member = |m: &Member| wire::Member {
+            node_id: m.node_id.0,
+            name: m.name.clone(),
+            address: m.address.clone(),
+            kind: m.kind.into(),
+        };
         wire::OfferRequest {
             list_hash: self.list_hash(),
             cluster_id: cluster.to_string(),
@@ -216,7 +235,13 @@ impl Forming {
             "" => None,
             id => Some(id.parse::<ClusterId>().map_err(|_| "its cluster id cannot be read".to_owned())?),
         };
-        Ok(ProbeAnswer { node_id: NodeId(reply.node_id), name: reply.name, cluster, list_hash: reply.list_hash })
+        Ok(ProbeAnswer {
+            node_id: NodeId(reply.node_id),
+            kind: reply.kind(),
+            name: reply.name,
+            cluster,
+            list_hash: reply.list_hash,
+        })
     }
 
     async fn send_offer(&self, address: &str, request: wire::OfferRequest) -> Result<wire::OfferReply, String> {
@@ -260,13 +285,14 @@ mod tests {
             name: name.into(),
             address: NOWHERE.into(),
             voter: true,
+            kind: NodeKind::Separate,
         };
         let members = nodes.map(member).to_vec();
         let cluster = Cluster { id: ClusterId(1), origin: Origin::Forming, list_hash: 0, members };
         identity.change(|file| file.cluster = Some(cluster)).await.unwrap();
         let members = nodes.map(|(_, name)| (name.to_owned(), NOWHERE.to_owned())).into();
         let start = Start::Form(InitialCluster { members, token: String::new() });
-        let forming = Forming::new(identity, "a", NOWHERE, &start, Arc::new(Plain), env.rng);
+        let forming = Forming::new(identity, "a", NodeKind::Separate, NOWHERE, &start, Arc::new(Plain), env.rng);
 
         let health = Health::default();
         let check = health.check("cluster");

@@ -26,7 +26,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use proto::peer::NodeHealth;
-use proto::{NodeId, Trouble, journal as wire};
+use proto::{NodeId, NodeKind, Trouble, journal as wire};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -50,6 +50,7 @@ use crate::refusal::{self, Reason, Refusal};
 
 pub struct Node {
     name: String,
+    kind: NodeKind,
     zone: String,
     /// Set if this node leads only as a last resort.
     last_resort: Option<Mutex<LastResort>>,
@@ -139,6 +140,7 @@ impl Node {
     ) -> Arc<Node> {
         Arc::new(Node {
             name: config.name.clone(),
+            kind: config.kind,
             zone: config.zone.clone(),
             last_resort: config.leads_last.then(Mutex::default),
             address: address.to_owned(),
@@ -315,6 +317,7 @@ impl Node {
             cluster_id: self.identity.cluster_id().map(|id| id.to_string()).unwrap_or_default(),
             node_id: self.identity.node_id().0,
             name: self.name.clone(),
+            kind: self.kind.into(),
             address: self.address.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             uptime_ms: self.started.elapsed().as_millis() as u64,
@@ -348,11 +351,13 @@ impl Node {
                 name: record.member.name.clone(),
                 address: record.member.address.clone(),
                 voter: record.voter,
+                kind: record.member.kind,
             });
             (members.collect(), catalogue.level)
         });
-        let (node, name) = self.forming.admit(address, members, level).await?;
-        Ok((node, crate::state::Member { name, address: address.to_owned() }))
+        let joining = self.forming.admit(address, members, level).await?;
+        let member = crate::state::Member { name: joining.name, address: address.to_owned(), kind: joining.kind };
+        Ok((joining.node_id.0, member))
     }
 }
 

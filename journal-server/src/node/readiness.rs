@@ -66,7 +66,7 @@ pub fn troubles(is_removed: bool, groups: &Groups) -> BTreeMap<Trouble, String> 
     }
     if groups.shared().peers.quarantined().contains(groups.shared().node()) {
         let own = groups.system().status().nodes.remove(&groups.shared().node()).unwrap_or_default();
-        return only(Trouble::NODE_QUARANTINED, super::forks::advice_when_quarantined(&own.name));
+        return only(Trouble::NODE_QUARANTINED, super::forks::advice_when_quarantined(own.kind));
     }
     let members = groups.system().status().nodes;
     if !members.is_empty() && !members.contains_key(&groups.shared().node()) {
@@ -167,7 +167,7 @@ mod tests {
     #[test]
     fn only_a_spare_is_ready_without_a_vote_in_every_group() {
         // Node 11 is the successor of node 1, and node 4 is a spare.
-        let member = |id: u64| Member { name: format!("n{}", id % 10), address: String::new() };
+        let member = |id: u64| Member::separate(format!("n{}", id % 10), String::new());
         let all = [1, 2, 3, 4, 11];
         let is_ready = |own, listed: &[u64], system: &[&[u64]], journal: &[&[u64]]| {
             let members = all.map(|id| (id, MemberRecord::new(member(id), listed.contains(&id)))).into();

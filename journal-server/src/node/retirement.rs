@@ -9,6 +9,8 @@
 //!   higher generation, and adapters have left the old one. But a node whose cluster has a still higher generation,
 //!   from a later restore, stays, because the adapters have followed that one.
 //!
+//! A managed node ([`NodeKind`]) never retires, because only its program may move its data.
+//!
 //! The catalogue's leader adds the nodes of a superseded cluster as spares, once they answer with an empty directory.
 
 use std::collections::BTreeMap;
@@ -19,7 +21,7 @@ use futures::future::join_all;
 use journal_client::{Admin, Survey};
 use parking_lot::Mutex;
 use proto::peer::{Generation, ProbeReply, ProbeRequest, Supersession, peer_client::PeerClient};
-use proto::{NodeId, Trouble, journal as wire};
+use proto::{NodeId, NodeKind, Trouble, journal as wire};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -89,7 +91,7 @@ impl Retirement {
     /// Adds what a [`Survey`] needs to this node's status.
     pub fn describe(&self, status: &mut wire::StatusReply) {
         if let Start::Form(list) = &self.config.start {
-            let named = |(name, address)| wire::NamedNode { node_id: 0, name, address };
+            let named = |(name, address)| wire::NamedNode { name, address, ..wire::NamedNode::default() };
             status.initial_cluster = list.members.clone().into_iter().map(named).collect();
             status.list_hash = list_hash(list);
         }
@@ -125,8 +127,8 @@ impl Retirement {
 
     /// Retires if the cluster of this node has lost its majority. On success, the process is ending.
     pub async fn on_request(&self, cluster_id: &str, gone: Vec<String>) -> Result<(), Refusal> {
-        if Survey::is_etcd_member(&self.config.name) {
-            return Err(Refusal::new(Reason::Invalid, "the node of a member of the program `etcd` never retires"));
+        if self.config.kind == NodeKind::Managed {
+            return Err(Refusal::new(Reason::Invalid, "this node is managed by another program, and never retires"));
         }
         if self.is_forked() {
             // The cluster loses nothing, because this node has taken no part in it since the fork.
@@ -163,7 +165,7 @@ impl Retirement {
         let (Some(Supersession { clusters, generations }), Some(groups)) = (supersession, self.groups()) else {
             return;
         };
-        if !clusters.iter().any(|cluster| self.belongs_to(cluster)) || Survey::is_etcd_member(&self.config.name) {
+        if !clusters.iter().any(|cluster| self.belongs_to(cluster)) || self.config.kind == NodeKind::Managed {
             return;
         }
         let is_older = |theirs: &Generation| {
@@ -193,7 +195,7 @@ impl Retirement {
 
     /// Notes the leaders, and probes the addresses at which old or new nodes may be. Runs until the node stops.
     pub async fn run(self: Arc<Self>, node: Arc<Node>, dial: Arc<dyn Dial>) {
-        if Survey::is_etcd_member(&self.config.name) {
+        if self.config.kind == NodeKind::Managed {
             return;
         }
         let mut opened = self.groups.clone();
@@ -265,7 +267,9 @@ fn members(system: &Group) -> Option<wire::Members> {
     // For a trimmed membership, the term of the trim point keeps the order, because a newer one lies above that point.
     let term = log.log_id_at(at).or(log.purged()).map_or(0, |id| id.term);
     let nodes = status.nodes.into_iter();
-    let nodes = nodes.map(|(node_id, it)| wire::NamedNode { node_id, name: it.name, address: it.address }).collect();
+    let nodes = nodes
+        .map(|(node_id, it)| wire::NamedNode { node_id, name: it.name, address: it.address, kind: it.kind.into() })
+        .collect();
     let voters = status.configs.into_iter().map(|set| wire::Voters { node_ids: set.into_iter().collect() }).collect();
     Some(wire::Members { nodes, voters, term, end: at + 1 })
 }

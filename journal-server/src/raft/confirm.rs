@@ -110,7 +110,7 @@ mod tests {
             let configs = configs.iter().map(|voters| voters.iter().copied().collect()).collect();
             let mut status = ReplicaStatus { term: TERM, configs, ..ReplicaStatus::default() };
             for (id, other) in (2..).zip(&others) {
-                let member = Member { name: format!("n{id}"), address: other.serve().await };
+                let member = Member::separate(format!("n{id}"), other.serve().await);
                 status.nodes.insert(id, member);
             }
             Scene { others, status, peers: fake_peer::peers(), acknowledged: Arc::default() }

@@ -350,7 +350,7 @@ mod tests {
     }
 
     fn members() -> types::Membership {
-        let member = |node: u64| (node, Member { name: format!("n{node}"), address: format!("n{node}:1") });
+        let member = |node: u64| (node, Member::separate(format!("n{node}"), format!("n{node}:1")));
         types::Membership::new(vec![BTreeSet::from([1, 2, 3])], (1..=3).map(member).collect::<BTreeMap<_, _>>())
             .unwrap()
     }

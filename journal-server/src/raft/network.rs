@@ -510,7 +510,7 @@ mod tests {
         let vote = journal_log::Vote { term, node: 1, committed: true };
         log.save_vote(vote, Box::new(move |result| drop(done.send(result))));
         saved.await.unwrap().unwrap();
-        let member = Member { name: "n2".to_owned(), address: follower.serve().await };
+        let member = Member::separate("n2", follower.serve().await);
         let network = Network {
             group: 1,
             log,

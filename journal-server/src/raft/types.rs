@@ -14,7 +14,7 @@ use proto::peer;
 
 use super::responder::Responder;
 use super::runtime::{Runtime, nonce};
-use crate::state::{Member, Outcome};
+use crate::state::{Member, Outcome, member_in, member_out};
 use journal_log::{self, Kind, Stamp, WriterTable};
 
 /// openraft's parameters. A log id is (term, position). It needs no node id, because a term has at most one leader.
@@ -217,11 +217,7 @@ pub(super) fn entry_in(from: peer::LogEntry, writers: &WriterTable) -> Result<En
 
 pub(super) fn membership_out(membership: &Membership) -> peer::Membership {
     let config = |set: &BTreeSet<u64>| peer::VoterSet { node_ids: set.iter().copied().collect() };
-    let member = |(node, member): (&u64, &Member)| peer::Member {
-        node_id: *node,
-        name: member.name.clone(),
-        address: member.address.clone(),
-    };
+    let member = |(node, member): (&u64, &Member)| member_out(*node, member);
     peer::Membership {
         configs: membership.get_joint_config().iter().map(config).collect(),
         members: membership.nodes().map(member).collect(),
@@ -230,8 +226,7 @@ pub(super) fn membership_out(membership: &Membership) -> peer::Membership {
 
 pub(super) fn membership_in(from: peer::Membership) -> Result<Membership, Malformed> {
     let configs = from.configs.into_iter().map(|set| set.node_ids.into_iter().collect()).collect();
-    let member = |m: peer::Member| (m.node_id, Member { name: m.name, address: m.address });
-    let nodes: BTreeMap<u64, Member> = from.members.into_iter().map(member).collect();
+    let nodes: BTreeMap<u64, Member> = from.members.into_iter().map(member_in).collect();
     Membership::new(configs, nodes).map_err(|error| malformed(error.to_string()))
 }
 

@@ -434,7 +434,7 @@ mod tests {
     use super::*;
 
     fn member(name: &str) -> Member {
-        Member { name: name.into(), address: format!("{name}:1") }
+        Member::separate(name, format!("{name}:1"))
     }
 
     fn three() -> Catalogue {

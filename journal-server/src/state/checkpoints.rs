@@ -164,7 +164,7 @@ mod tests {
 
     impl World {
         fn new() -> World {
-            let member = Member { name: "a".into(), address: "a:1".into() };
+            let member = Member::separate("a", "a:1");
             let mut world = World(Catalogue::default());
             world.0.apply(1, &Command::Found { members: [(1, member)].into() });
             let voters = world.0.founders();
@@ -273,7 +273,7 @@ mod tests {
     fn a_member_change_covers_new_checkpoints_only() {
         let mut world = World::new();
         world.begin(10, 0);
-        let member = Member { name: "b".into(), address: "b:1".into() };
+        let member = Member::separate("b", "b:1");
         world.0.apply(11, &Command::ChangeMembers(MemberChange::AddLearner { node: 2, member }));
         world.begin(12, 10);
         assert_eq!(world.0.change.as_ref().unwrap().groups, [0, JOURNAL, 12].into());

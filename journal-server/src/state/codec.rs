@@ -224,12 +224,12 @@ fn stage_in(stage: u32) -> Result<Stage, BadState> {
     }
 }
 
-fn member_out(node: u64, member: &Member) -> peer::Member {
-    peer::Member { node_id: node, name: member.name.clone(), address: member.address.clone() }
+pub fn member_out(node: u64, member: &Member) -> peer::Member {
+    peer::Member { node_id: node, name: member.name.clone(), address: member.address.clone(), kind: member.kind.into() }
 }
 
-fn member_in(member: peer::Member) -> (u64, Member) {
-    (member.node_id, Member { name: member.name, address: member.address })
+pub fn member_in(member: peer::Member) -> (u64, Member) {
+    (member.node_id, Member { kind: member.kind(), name: member.name, address: member.address })
 }
 
 fn members_out(members: &BTreeMap<u64, Member>) -> Vec<peer::Member> {
@@ -413,7 +413,8 @@ mod tests {
     use super::*;
 
     fn member() -> impl Strategy<Value = Member> {
-        ("[a-z]{1,8}", "[a-z]{1,8}:[0-9]{1,4}").prop_map(|(name, address)| Member { name, address })
+        let kind = prop_oneof![Just(proto::NodeKind::Separate), Just(proto::NodeKind::Managed)];
+        ("[a-z]{1,8}", "[a-z]{1,8}:[0-9]{1,4}", kind).prop_map(|(name, address, kind)| Member { name, address, kind })
     }
 
     fn change() -> impl Strategy<Value = MemberChange> {

@@ -77,7 +77,7 @@ mod tests {
     use crate::state::{Command, GroupState, Member, Outcome, decode_version, encode_version};
 
     fn member(node: u64) -> Member {
-        Member { name: format!("n{node}"), address: format!("n{node}:1") }
+        Member::separate(format!("n{node}"), format!("n{node}:1"))
     }
 
     /// Voters 1 to 3, and spares 4 and 5.

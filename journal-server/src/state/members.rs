@@ -92,7 +92,7 @@ mod tests {
     use crate::state::{Command, GroupState, MemberChange};
 
     fn member(node: u64) -> Member {
-        Member { name: format!("n{node}"), address: format!("n{node}:1") }
+        Member::separate(format!("n{node}"), format!("n{node}:1"))
     }
 
     /// Applies steps to a view until none is left. Nodes that a step waits for catch up at once.

@@ -17,7 +17,8 @@ mod types;
 pub use catalogue::{Catalogue, JournalRecord, MemberRecord, PendingChange};
 pub use checkpoints::{BeginCheckpoint, Checkpoint, Registered};
 pub use codec::{
-    BadState, LEVEL, decode_command, decode_version, encode_command, encode_version, terms_of, with_terms,
+    BadState, LEVEL, decode_command, decode_version, encode_command, encode_version, member_in, member_out, terms_of,
+    with_terms,
 };
 pub use command::{Command, MemberChange, Outcome, Refused};
 pub use exchange::ExchangeStep;

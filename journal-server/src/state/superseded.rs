@@ -50,7 +50,7 @@ mod tests {
 
     #[test]
     fn only_a_publication_that_takes_effect_supersedes() {
-        let member = |name: &str| Member { name: name.into(), address: format!("{name}:1") };
+        let member = |name: &str| Member::separate(name, format!("{name}:1"));
         let awaited = ["a", "b"].map(|name| (format!("{name}:1"), name.to_owned())).into();
         let superseded = Superseded { clusters: vec!["old".into()], awaited };
         let publish = |id| Command::Publish { id, holder: 0, superseded: superseded.clone() };

@@ -2,11 +2,20 @@
 
 use std::fmt;
 
-/// A node as a member of a group: its name, and the address at which peers and clients reach it.
+use proto::NodeKind;
+
+/// A node as a member of a group: its name, the address at which peers and clients reach it, and its kind.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Member {
     pub name: String,
     pub address: String,
+    pub kind: NodeKind,
+}
+
+impl Member {
+    pub fn separate(name: impl Into<String>, address: impl Into<String>) -> Member {
+        Member { name: name.into(), address: address.into(), kind: NodeKind::Separate }
+    }
 }
 
 impl fmt::Display for Member {

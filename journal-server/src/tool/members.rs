@@ -162,12 +162,12 @@ async fn must_vote(admin: &Admin, node: NodeId) -> anyhow::Result<()> {
     bail!("{node} is still not a voter: another change may have replaced the promotion");
 }
 
-/// Refuses to remove the node of a member of the program `etcd` while only such nodes vote, because the member would be
-/// removed with it. These nodes are named after their addresses, and no other name contains a colon.
+/// Refuses to remove a managed node while only such nodes vote, because its program would remove its own member with
+/// it.
 async fn check_keeps_member(admin: &Admin, id: NodeId) -> anyhow::Result<()> {
     let view = View::take(admin).await?;
-    let is_of_member = view.nodes.iter().any(|node| node.node_id() == Some(id) && node.name.contains(':'));
-    if is_of_member && !view.nodes.iter().any(|node| node.role == "voter" && !node.name.contains(':')) {
+    let is_managed = view.nodes.iter().any(|node| node.node_id() == Some(id) && node.is_managed);
+    if is_managed && !view.nodes.iter().any(|node| node.role == "voter" && !node.is_managed) {
         bail!("this node belongs to a member: use `etcdctl member remove`, or first add and promote separate nodes");
     }
     Ok(())

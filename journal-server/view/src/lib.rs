@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use journal_client::{Admin, Error, NodeStatus};
 use proto::journal::Stage;
-use proto::{JournalId, Lineage, NodeId, Trouble};
+use proto::{JournalId, Lineage, NodeId, NodeKind, Trouble};
 use serde::{Deserialize, Serialize};
 
 pub use verdict::{Verdict, Writes};
@@ -42,6 +42,8 @@ pub struct Node {
     pub address: String,
     pub role: String,
     pub zone: String,
+    /// Whether another program manages the node: see [`NodeKind`].
+    pub is_managed: bool,
     /// Whether the node answered the status request.
     pub answers: bool,
     pub live: bool,
@@ -298,6 +300,7 @@ fn nodes(answers: &Answers, member_reports: &[&NodeStatus], journals: &[Journal]
             role: member.map_or(NOT_A_MEMBER.into(), |member| member.role.clone()),
             name: member.map_or_else(|| address.clone(), |member| member.name.clone()),
             zone: member.map(|member| member.zone.clone()).unwrap_or_default(),
+            is_managed: member.is_some_and(|member| member.kind() == NodeKind::Managed),
             id: member.map(|member| NodeId(member.node_id).to_string()),
             ..Node::default()
         };
@@ -305,6 +308,7 @@ fn nodes(answers: &Answers, member_reports: &[&NodeStatus], journals: &[Journal]
             Ok(status) => {
                 node.id = Some(NodeId(status.node_id).to_string());
                 node.name.clone_from(&status.name);
+                node.is_managed = status.kind() == NodeKind::Managed;
                 node.answers = true;
                 node.live = status.live;
                 node.ready = status.ready;
@@ -353,7 +357,17 @@ fn unreachable_member(
         None => "its address is unknown".to_owned(),
     };
     let (name, address, role) = (member.name.clone(), member.address.clone(), member.role.clone());
-    Node { id, name, address, role, zone: member.zone.clone(), troubles: vec![down(&why)], ..Node::default() }
+    let is_managed = member.kind() == NodeKind::Managed;
+    Node {
+        id,
+        name,
+        address,
+        role,
+        zone: member.zone.clone(),
+        is_managed,
+        troubles: vec![down(&why)],
+        ..Node::default()
+    }
 }
 
 fn disk(disk: &proto::journal::DiskStatus) -> Disk {

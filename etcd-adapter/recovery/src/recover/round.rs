@@ -571,7 +571,12 @@ fn superseded(survey: &Survey, plan: &Plan, own: &str) -> Option<Superseded> {
     let clusters: Vec<_> = clusters.take(SUPERSEDED_MAX.0).collect();
     let members = clusters.iter().rev().flat_map(|cluster| survey.nodes.members(cluster));
     let empty = survey.answers().map(|(_, node)| node).filter(|node| node.cluster_id.is_empty());
-    let empty = empty.map(|it| NamedNode { node_id: it.node_id, name: it.name.clone(), address: it.address.clone() });
+    let empty = empty.map(|it| NamedNode {
+        node_id: it.node_id,
+        name: it.name.clone(),
+        address: it.address.clone(),
+        kind: it.kind,
+    });
     // Of several nodes with one address, the last and newest counts.
     let nodes: BTreeMap<_, _> = members.chain(empty).map(|node| (node.address.clone(), node)).collect();
     plan.is_lost.then(|| Superseded { nodes: nodes.into_values().take(SUPERSEDED_MAX.1).collect(), clusters })

@@ -180,7 +180,7 @@ impl Survey {
         if self.answers().next().is_none() {
             return self.summaries().any(|(_, it)| !it.members.is_empty());
         }
-        self.answers().any(|(_, node)| journal_client::Survey::is_etcd_member(&node.name))
+        self.answers().any(|(_, node)| node.kind() == proto::NodeKind::Managed)
     }
 
     /// The adapters that have answered, and the given stores and snapshots.

@@ -22,7 +22,8 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Node 1 and node 11 are both `n1`, before and after the loss of its disk.
 fn named(node_id: u64) -> NamedNode {
-    NamedNode { node_id, name: format!("n{}", node_id % 10), address: format!("h:{}", node_id % 10) }
+    let number = node_id % 10;
+    NamedNode { node_id, name: format!("n{number}"), address: format!("h:{number}"), ..NamedNode::default() }
 }
 
 fn members(ids: [u64; 3]) -> Option<Members> {

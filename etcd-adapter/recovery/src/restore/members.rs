@@ -9,7 +9,7 @@ use anyhow::{bail, ensure};
 use etcd_replica::boot::cluster_id;
 use etcd_state::mvcc::Member;
 use futures::future::select_ok;
-use journal_client::{Cluster, Description, Survey};
+use journal_client::{Cluster, Description};
 
 use super::Print;
 use crate::transfer::remote::Dialer;
@@ -56,5 +56,5 @@ async fn has_members(cluster: &Cluster, journal: &Description) -> bool {
         return false;
     }
     let first = select_ok(statuses).await;
-    first.is_ok_and(|(status, _)| status.members.iter().any(|node| Survey::is_etcd_member(&node.name)))
+    first.is_ok_and(|(status, _)| status.members.iter().any(|node| node.kind() == proto::NodeKind::Managed))
 }

@@ -3,7 +3,7 @@
 use etcd_state::mvcc::Member;
 use journal_client::transport::check_address;
 use journal_client::{Change, NodeStatus};
-use proto::NodeId;
+use proto::{NodeId, NodeKind};
 
 /// The nodes that the catalogue lists.
 #[derive(Debug, Clone, Default)]
@@ -18,8 +18,7 @@ pub struct Node {
     pub id: NodeId,
     pub address: String,
     pub votes: bool,
-    /// The program `etcd` runs this node. It names its nodes after their addresses, and the name of a
-    /// `journal-server` cannot contain a colon.
+    /// The program `etcd` runs this node.
     pub is_of_member: bool,
 }
 
@@ -37,7 +36,7 @@ impl Roster {
             id: NodeId(member.node_id),
             address: member.address.clone(),
             votes: member.role == "voter",
-            is_of_member: member.name.contains(':'),
+            is_of_member: member.kind() == NodeKind::Managed,
         });
         Roster { nodes: nodes.collect(), is_changing: status.change_position != 0 }
     }

@@ -94,7 +94,7 @@ fn describe(catalogue: &Catalogue, change: &MemberChange) -> String {
         MemberChange::Exchange { old, new } => {
             format!("exchange: {} has failed and becomes a spare, {} gets its vote", name(old), name(new))
         }
-        MemberChange::AddLearner { node, member: Member { name, address } } => {
+        MemberChange::AddLearner { node, member: Member { name, address, .. } } => {
             format!("admit: {name} ({}) answers at {address} and becomes a spare", NodeId(*node))
         }
         change => format!("remove: {} is gone, another node answers at its address", name(&change.node())),
@@ -111,7 +111,7 @@ async fn probe(node: &Node, groups: &Groups) -> Answers {
     let ours = node.identity.cluster_id();
     let answers = addresses.into_iter().zip(answers).filter_map(|(address, answer)| {
         let answer = answer.ok().filter(|it| it.cluster.is_none() || it.cluster == ours)?;
-        Some((Member { name: answer.name, address }, answer.node_id.0))
+        Some((Member { name: answer.name, address, kind: answer.kind }, answer.node_id.0))
     });
     answers.collect()
 }

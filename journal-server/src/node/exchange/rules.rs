@@ -19,12 +19,13 @@
 
 use std::collections::BTreeMap;
 
+use proto::NodeKind;
 use tokio::time::Instant;
 
 use super::checks::Checks;
 use crate::state::{Catalogue, Member, MemberChange, MemberRecord};
 
-/// The ids of the nodes that answered a probe, by their name and the address that was probed.
+/// The ids of the nodes that answered a probe, by their name, their kind and the address that was probed.
 pub type Answers = BTreeMap<Member, u64>;
 
 /// The members that are gone, each with the id of the node that answers in its place.
@@ -61,15 +62,16 @@ pub fn next_change(catalogue: &Catalogue, checks: &Checks, answers: &Answers, no
     exchange(catalogue, is_due).or_else(|| remove(catalogue, &gone)).or_else(|| admit(catalogue, checks, &gone, now))
 }
 
-/// The members that may be replaced, or take another's place. The node of a member of the program `etcd` is left out,
-/// because there the member list alone decides. Such a node is named after its address, and no other name has a colon.
-fn managed(catalogue: &Catalogue) -> impl Iterator<Item = (u64, &MemberRecord)> {
-    catalogue.members.iter().filter(|(_, record)| !record.member.name.contains(':')).map(|(node, it)| (*node, it))
+/// The members that may be replaced, or take another's place. Managed nodes are left out, because their program alone
+/// decides.
+fn separate(catalogue: &Catalogue) -> impl Iterator<Item = (u64, &MemberRecord)> {
+    let members = catalogue.members.iter().map(|(node, record)| (*node, record));
+    members.filter(|(_, record)| record.member.kind == NodeKind::Separate)
 }
 
 /// The members whose addresses are probed.
 pub fn suspects<'a>(catalogue: &'a Catalogue, checks: &'a Checks) -> impl Iterator<Item = (u64, &'a MemberRecord)> {
-    managed(catalogue).filter(move |(node, _)| checks.is_silent(*node) || checks.has_failed(*node))
+    separate(catalogue).filter(move |(node, _)| checks.is_silent(*node) || checks.has_failed(*node))
 }
 
 fn namesakes<'a>(catalogue: &'a Catalogue, of: &'a MemberRecord) -> impl Iterator<Item = (&'a u64, &'a MemberRecord)> {
@@ -79,7 +81,7 @@ fn namesakes<'a>(catalogue: &'a Catalogue, of: &'a MemberRecord) -> impl Iterato
 /// Prefers the voter's successor, and then a spare in the voter's zone. A spare whose predecessor still votes can get
 /// only that vote, so that no machine has two.
 fn exchange(catalogue: &Catalogue, is_due: impl Fn(u64, u64) -> bool) -> Option<MemberChange> {
-    let members = |voter: bool| managed(catalogue).filter(move |(_, record)| record.voter == voter);
+    let members = |voter: bool| separate(catalogue).filter(move |(_, record)| record.voter == voter);
     let pairs = members(true).flat_map(|voter| members(false).map(move |spare| (voter, spare)));
     let ((old, _), (new, _)) = pairs
         .filter(|((old, _), (new, _))| is_due(*old, *new))

@@ -39,7 +39,7 @@ impl World {
     /// A machine for each letter of `zones`, with `-` for no zone. The first `voters` vote. All have run for a window.
     fn new(zones: &str, voters: usize, replace_after: Duration) -> World {
         let machine = |(node, zone): (u64, char)| Machine {
-            member: Member { name: format!("n{node}"), address: format!("h{node}:1") },
+            member: Member::separate(format!("n{node}"), format!("h{node}:1")),
             zone: zone.to_string().replace('-', ""),
             node,
             runs: true,
@@ -368,13 +368,13 @@ fn a_node_of_another_name_is_not_admitted() {
 }
 
 #[test]
-fn the_node_of_an_etcd_member_is_never_touched() {
-    // The node of the member is the voter that is wiped, or the only spare.
-    for (of_member, expected) in [(1, &[][..]), (3, &["admit", "exchange", "remove"][..])] {
+fn a_managed_node_is_never_touched() {
+    // The managed node is the voter that is wiped, or the only spare.
+    for (managed, expected) in [(1, &[][..]), (3, &["admit", "exchange", "remove"][..])] {
         let mut world = World::new("----", 3, DEFAULT);
-        let member = &mut world.machines[of_member].member;
-        member.name.clone_from(&member.address);
-        world.catalogue.members.get_mut(&(of_member as u64)).unwrap().member = member.clone();
+        let member = &mut world.machines[managed].member;
+        member.kind = proto::NodeKind::Managed;
+        world.catalogue.members.get_mut(&(managed as u64)).unwrap().member = member.clone();
         world.wipe(1);
         world.run(600);
         assert_eq!(world.words(), expected);
