@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use tracing_subscriber::fmt::writer::{BoxMakeWriter, Tee};
 
 use crate::command_line::RELEASE;
-use crate::log_format::EtcdJson;
+use crate::log_format::JsonLines;
 use crate::stderr::{IS_JSON, Lines};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -49,7 +49,7 @@ impl Log {
         let builder = builder.log_internal_errors(false);
         IS_JSON.store(self.json, Ordering::Relaxed);
         if self.json {
-            builder.event_format(EtcdJson).init();
+            builder.event_format(JsonLines).init();
         } else {
             builder.init();
         }

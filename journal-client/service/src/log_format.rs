@@ -10,9 +10,9 @@ use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
-pub struct EtcdJson;
+pub struct JsonLines;
 
-impl<S, N> FormatEvent<S, N> for EtcdJson
+impl<S, N> FormatEvent<S, N> for JsonLines
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
@@ -104,7 +104,7 @@ mod tests {
     fn srv_4_a_line_has_etcds_fields_and_those_of_the_event() {
         let written = Written::default();
         let writer = written.clone();
-        let subscriber = tracing_subscriber::fmt().event_format(EtcdJson).with_writer(move || writer.clone()).finish();
+        let subscriber = tracing_subscriber::fmt().event_format(JsonLines).with_writer(move || writer.clone()).finish();
         tracing::subscriber::with_default(subscriber, || {
             tracing::warn!(took = ?std::time::Duration::from_secs(2), keys = 7, name = "a \"b\"", "a request took too long");
         });

@@ -407,8 +407,8 @@ fn check_retention(policy: TrimPolicy, retention: Retention) -> Result<(), Refus
     if policy == TrimPolicy::Free || !retention.has_limit() {
         return Ok(());
     }
-    let why = "a journal with the policy `checkpointed`, as etcd adapters use it, cannot have a limit by age or size: \
-               it is trimmed only as far as its checkpoints allow";
+    let why = "a journal with the policy `checkpointed` cannot have a limit by age or size: it is trimmed \
+               only as far as its checkpoints allow";
     Err(Refused::Invalid(why.to_owned()))
 }
 

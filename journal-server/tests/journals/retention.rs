@@ -91,7 +91,7 @@ async fn a_limit_by_size_keeps_the_newest_entries() {
 }
 
 #[tokio::test]
-async fn an_adapters_journal_refuses_a_limit() {
+async fn a_checkpointed_journal_refuses_a_limit() {
     let node = Node::ready().await;
     let why = "cannot have a limit by age or size";
     assert!(node.refused(&["create", "kubernetes", "--policy=checkpointed", "--max-age=30d"]).contains(why));

@@ -12,8 +12,14 @@ use tokio::time::Instant;
 
 use crate::{Answers, View};
 
-/// The HTML page. It loads only `status.json`, from the node or adapter that served the page.
+/// The HTML page. It loads only `status.json`, from the server that served the page.
 pub const PAGE: &str = include_str!("page.html");
+
+/// The page with further sections, for a server that shows more than the nodes. `extension` is HTML with a script that
+/// defines `showExtension(view)`, which the page calls with each new `status.json`.
+pub fn page_with(extension: &str) -> String {
+    PAGE.replace("<!-- extension -->", extension)
+}
 
 /// The Content Security Policy of [`PAGE`]: it may run its inline script and fetch data from its own server, but may
 /// load nothing else.

@@ -23,7 +23,7 @@ use etcd_replica::metrics::declared::*;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::Full;
 use journal_service::metrics::{CONTENT_TYPE, Page, Process};
-use journal_view::live::{PAGE, PAGE_POLICY};
+use journal_view::live::{PAGE_POLICY, page_with};
 use tonic::body::Body;
 
 /// The state of the adapter that the pages show.
@@ -176,7 +176,8 @@ impl Pages {
             "/metrics" => respond(StatusCode::OK, CONTENT_TYPE, self.metrics()),
             // Not on a client port, where tenants would see the partitions of others.
             "/" if self.alone => {
-                let mut response = respond(StatusCode::OK, "text/html; charset=utf-8", PAGE.into());
+                let page = page_with(include_str!("page.html"));
+                let mut response = respond(StatusCode::OK, "text/html; charset=utf-8", page);
                 response.headers_mut().insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(PAGE_POLICY));
                 response
             }

@@ -190,8 +190,7 @@ async fn find(
     let (id, is_served) = look_up().ok_or_else(absent)?;
     if !is_served {
         metrics::journal_denied_total.series([]).increment(1);
-        let why =
-            format!("HTTP serves no journal with the policy `checkpointed`, because `{name}` may hold etcd's data");
+        let why = format!("HTTP serves no journal with the policy `checkpointed`, such as `{name}`");
         return Err(Refusal::new(Reason::Forbidden, why));
     }
     context.group_for_stream(extensions, action, id)

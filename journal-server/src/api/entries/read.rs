@@ -26,7 +26,7 @@ use crate::api::{ServiceGate, denied};
 use crate::journal::{Group, Leadership, Run, TailCursor, TailEnd};
 use crate::process::offload::Offload;
 use crate::refusal::{self, Reason, Refusal};
-use crate::tool::format::write_json_line;
+use crate::view::format::write_json_line;
 
 /// Interval at which a reader without new entries gets its position again. HTTP/1.1 has no keep-alive of its own, so
 /// neither end would otherwise notice that the other is gone.

@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn reports_and_deletes_of_a_hundred_adapters_never_wait() {
+    fn reports_and_deletes_of_a_hundred_clients_never_wait() {
         let start = Instant::now();
         let mut urgent_rate_limit = UrgentRateLimit::new(start);
         for second in 0..600 {
