@@ -222,7 +222,8 @@ pub struct Tail {
 pub enum TrimPolicy {
     /// Any client with the right to trim: queues, audit logs.
     Free,
-    /// Trimmed only below a registered checkpoint.
+    /// Trimmed only below a registered checkpoint. Reserved for adapters, because the journal's own tools neither back
+    /// up nor restore checkpoints.
     Checkpointed,
 }
 
@@ -235,7 +236,7 @@ pub struct Description {
     pub policy: TrimPolicy,
     /// A random number that this journal shares only with the journals that were restored from it.
     pub lineage: Lineage,
-    /// 0 for a journal that was created or imported. For a restore or salvage, its time in milliseconds since 1970,
+    /// 0 for a journal that was created or imported. For a restore, its time in milliseconds since 1970,
     /// raised above every generation that the restore knew of. Readers need to know of a restore, because the restored
     /// journal may lack the newest entries of the original.
     pub generation: u64,

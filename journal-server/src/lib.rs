@@ -7,7 +7,8 @@
 //!
 //! [`identity`] stores the ids of a node and its cluster. [`process`] holds the process-wide parts: disk, health
 //! checks, metrics and fatal errors. [`view`] builds the cluster status that operators see.
-//! [`salvage`] copies the journals of a stopped node into another cluster. [`tool`] is the program `journal`.
+//! `stopped` opens the logs of a stopped node, and [`restore`] fills a journal from such a log or from a backup.
+//! [`tool`] is the program `journal`.
 //!
 //! [`config`] reads the settings once, and [`reload`] reads certificates and access rules whenever they change.
 //! [`refusal`] has the refusals that several modules return.
@@ -23,9 +24,10 @@ pub mod process;
 pub mod raft;
 pub mod refusal;
 pub mod reload;
-pub mod salvage;
+pub mod restore;
 pub mod server;
 pub mod state;
+mod stopped;
 pub mod tool;
 
 pub use journal_view as view;

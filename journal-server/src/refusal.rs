@@ -25,7 +25,7 @@ pub fn nothing_committed() -> Refusal {
 }
 
 pub fn closed() -> Refusal {
-    Refusal::new(Reason::Closed, "the journal is closed, because a restore or salvage replaces it")
+    Refusal::new(Reason::Closed, "the journal is closed, because a restore replaces it")
 }
 
 pub fn shutting_down() -> Refusal {

@@ -135,7 +135,7 @@ async fn a_deposed_leaders_write_gets_a_revision_that_no_client_knows() {
     lose_disks(cluster.nodes());
     cluster.wait_ready().await.unwrap();
 
-    let refused = run(&mut deployment.tool("journal", &["salvage", &disk])).unwrap_err();
+    let refused = run(&mut deployment.tool("journal", &["restore", "kubernetes", "--from", &disk])).unwrap_err();
     assert!(refused.contains("run `etcd-adapter recover"), "{refused}");
     let printed = run(&mut tool(&deployment, &["recover", &disk, "--gone=a1", "--yes", SHORT_WAIT])).unwrap_err();
     assert!(printed.contains("writes through a1 from") && printed.contains("start the adapters"), "{printed}");
@@ -303,7 +303,7 @@ async fn a_survivor_is_the_source_if_it_is_furthest_and_has_a_checkpoint() {
     let retired = std::fs::read_dir(nodes[2].dir().join("retired")).unwrap().next().unwrap().unwrap().path();
     let copy = deployment.dir().join("copy");
     assert!(Command::new("cp").arg("-a").arg(retired).arg(&copy).status().unwrap().success());
-    run(deployment.tool("journal", &["salvage"]).arg(copy).arg("audit")).unwrap();
+    run(deployment.tool("journal", &["restore", "audit", "--from"]).arg(copy)).unwrap();
 
     // The recovered journal begins with a checkpoint. The survivor loses it after it has retired, because a node does
     // not start without one of its logs.

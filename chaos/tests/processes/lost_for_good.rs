@@ -50,7 +50,8 @@ async fn a_recovered_journal_keeps_all_revisions() {
     cluster.nodes().iter().for_each(|node| node.kill9());
 
     let mut new = Deployment::separate(0).start().await.unwrap();
-    let refused = run(new.tool("journal", &["salvage"]).arg(cluster.node(2).dir())).unwrap_err();
+    let refused =
+        run(new.tool("journal", &["restore", "kubernetes", "--from"]).arg(cluster.node(2).dir())).unwrap_err();
     assert!(refused.contains("run `etcd-adapter recover"), "{refused}");
     let flags = ["recover", "--yes", "--gone=a1", "--wait=0s", "--work-dir", &new.path("")];
     let printed = run(new.tool("etcd-adapter", &flags).arg(cluster.node(2).dir())).unwrap_err();

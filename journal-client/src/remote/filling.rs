@@ -1,4 +1,4 @@
-//! The one way to fill a journal, for import, restore and salvage (ADR 28).
+//! The one way to fill a journal, for import, restore and recovery (ADR 28).
 //!
 //! A filling is a journal that no client finds by name. Once it is complete, one catalogue command publishes it. If
 //! another journal has the name, that journal is closed first, and is kept under another name. The program may be

@@ -92,6 +92,7 @@ pub struct RetiredJournal {
     mark: Option<Mark>,
     others: Vec<String>,
     quota_bytes: u64,
+    retention: wire::Retention,
 }
 
 impl RetiredJournal {
@@ -100,6 +101,7 @@ impl RetiredJournal {
         Ok(RetiredJournal {
             logs,
             quota_bytes: described.journal.as_ref().map_or(0, |journal| journal.quota_bytes),
+            retention: described.journal.as_ref().and_then(|journal| journal.retention).unwrap_or_default(),
             description: description(described)?,
             committed: Position(reply.committed),
             mark: reply.mark.map(Mark::from),
@@ -129,6 +131,10 @@ impl RetiredJournal {
 
     pub fn quota_bytes(&self) -> u64 {
         self.quota_bytes
+    }
+
+    pub fn retention(&self) -> wire::Retention {
+        self.retention
     }
 
     async fn read(&self, reader: &mut RunReader) -> Result<Run, TailError> {

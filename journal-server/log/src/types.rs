@@ -166,6 +166,11 @@ impl LogEntry {
         LogEntry { stamp, ..self }
     }
 
+    /// Whether a client appended the entry. Readers of a journal see no other entries.
+    pub fn is_from_client(&self) -> bool {
+        matches!(self.kind, Kind::Entry | Kind::Urgent)
+    }
+
     /// The size of the entry as all byte limits count it: the body plus a fixed overhead.
     pub fn weight(&self) -> usize {
         self.body.len() + ENTRY_OVERHEAD_BYTES

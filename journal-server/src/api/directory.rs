@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use journal_client::refusal::error_of_status;
 use journal_client::{Error, RetiredJournal, RetiredLogs};
-use journal_log::Log;
 use journal_log::disk::Fs;
+use journal_log::{Log, LogEntry};
 use parking_lot::Mutex;
 use proto::JournalName;
 use proto::journal::{self as wire, tail_reply};
@@ -21,11 +21,10 @@ use crate::config::ENTRY_BYTES_CEILING;
 use crate::identity::{ClusterId, DirLock};
 use crate::journal::Run;
 use crate::node::catalogue::Groups;
-use crate::process::fatal::ExitReason;
 use crate::raft::terms;
 use crate::refusal::{self, Reason, Refusal};
-use crate::salvage::{Survivor, WINDOW_BYTES, committed_of, end_of, is_client_entry, state_of};
 use crate::state::{self, Catalogue, GroupState, Stage};
+use crate::stopped::{StoppedNode, Unreadable, WINDOW_BYTES, committed_of, end_of, state_of};
 
 /// Opens a journal in the data directory of a stopped node. With `locks`, no node can start there until the journal is
 /// dropped. This call and all reads block.
@@ -54,9 +53,9 @@ pub(super) struct Directory {
 
 enum Logs {
     Running(Arc<Groups>),
-    /// The lock keeps a node, `journal salvage` and `journal repair` out.
+    /// The lock keeps a node, `journal restore` and `journal repair` out.
     Stopped {
-        survivor: Survivor,
+        node: StoppedNode,
         open: BTreeMap<u64, Log>,
         _lock: Option<DirLock>,
     },
@@ -73,17 +72,17 @@ impl Directory {
         fs.list(path).map_err(|error| unreadable(error.into()))?;
         let lock = locks.then(|| DirLock::take(path)).transpose();
         let _lock = lock.map_err(|error| Status::unavailable(error.to_string()))?;
-        let (survivor, catalogue) = Survivor::with_catalogue(fs, path).map_err(unreadable)?;
-        let cluster = ClusterId(survivor.ids.cluster);
-        Ok(Directory { catalogue, cluster, logs: Logs::Stopped { survivor, open: BTreeMap::new(), _lock } })
+        let (node, catalogue) = StoppedNode::with_catalogue(fs, path).map_err(unreadable)?;
+        let cluster = ClusterId(node.ids.cluster);
+        Ok(Directory { catalogue, cluster, logs: Logs::Stopped { node, open: BTreeMap::new(), _lock } })
     }
 
-    fn log(&mut self, id: u64) -> anyhow::Result<Log> {
+    fn log(&mut self, id: u64) -> Result<Log, Unreadable> {
         Ok(match &mut self.logs {
             Logs::Running(groups) => groups.get(id)?.replica().log().clone(),
-            Logs::Stopped { survivor, open, .. } => match open.entry(id) {
+            Logs::Stopped { node, open, .. } => match open.entry(id) {
                 Entry::Occupied(entry) => entry.get().clone(),
-                Entry::Vacant(entry) => entry.insert(survivor.open(id)?).clone(),
+                Entry::Vacant(entry) => entry.insert(node.open(id)?).clone(),
             },
         })
     }
@@ -104,7 +103,7 @@ impl Directory {
         Ok(wire::DescribeRetiredReply { others, ..self.describe_log(id).map_err(unreadable)? })
     }
 
-    fn describe_log(&mut self, id: u64) -> anyhow::Result<wire::DescribeRetiredReply> {
+    fn describe_log(&mut self, id: u64) -> Result<wire::DescribeRetiredReply, Unreadable> {
         let log = self.log(id)?;
         let (start, committed, closed_at) = match &self.logs {
             Logs::Running(groups) => {
@@ -117,6 +116,7 @@ impl Directory {
             }
         };
         let first = self.catalogue.journals.get(&id).map_or(1, |record| record.first);
+        // The log begins above the state's `start` if `journal repair --accept-loss` has cut off a trim command.
         let start = start.max(log.first_position()).max(first);
         // Only Raft's own entries follow the closing entry.
         let tail = closed_at.unwrap_or_else(|| end_of(&log)).max(start);
@@ -128,8 +128,8 @@ impl Directory {
                 Ok(pieces) if end_of(&pieces) >= registered.end => {
                     checkpoints.push(checkpoint_out(id, &checkpoint, &log));
                 }
-                Err(error) if !is_lasting(&error) => return Err(error),
-                Ok(_) | Err(_) => {}
+                Ok(_) | Err(Unreadable::Lasting(_)) => {}
+                Err(error @ Unreadable::Transient(_)) => return Err(error),
             }
         }
         let description = wire::DescribeReply {
@@ -162,19 +162,23 @@ impl Directory {
         let entries = if from < end { log.read_blocking(from, end, WINDOW_BYTES) } else { Ok(Vec::new()) };
         let mut entries = entries.map_err(|error| unreadable(error.into()))?;
         let to = entries.last().map_or(from, |last| last.id.position + 1);
-        entries.retain(is_client_entry);
+        entries.retain(LogEntry::is_from_client);
         let term = log.last().map_or(0, |last| last.term);
         let run = run_out(Run { from, to, entries, watermark: end, term, mark: None });
         Ok(wire::TailReply { kind: Some(tail_reply::Kind::Run(run)) })
     }
 }
 
-/// Whether the data is damaged or missing, or a running node has not opened it. Another attempt would then fail, too.
-fn is_lasting(error: &anyhow::Error) -> bool {
-    ExitReason::of(error) == ExitReason::DataDir || error.is::<Refusal>()
+/// A running node has not opened the log, for example because it is damaged.
+impl From<Refusal> for Unreadable {
+    fn from(refusal: Refusal) -> Unreadable {
+        Unreadable::Lasting(refusal.message)
+    }
 }
 
-fn unreadable(error: anyhow::Error) -> Status {
-    let why = format!("{error:#}");
-    if is_lasting(&error) { Refusal::new(Reason::Invalid, why).into() } else { Status::unavailable(why) }
+fn unreadable(error: Unreadable) -> Status {
+    match error {
+        Unreadable::Lasting(why) => Refusal::new(Reason::Invalid, why).into(),
+        Unreadable::Transient(why) => Status::unavailable(why),
+    }
 }

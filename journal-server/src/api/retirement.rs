@@ -21,9 +21,9 @@ use crate::identity::retired;
 use crate::node::retirement::Retirement;
 use crate::process::env::{Drive, Env};
 use crate::refusal::{self, Reason, Refusal};
-use crate::salvage::WINDOW_BYTES;
+use crate::stopped::WINDOW_BYTES;
 
-/// The node closes retired logs that were not read for this long, so that an operator can salvage or delete them. It
+/// The node closes retired logs that were not read for this long, so that an operator can restore or delete them. It
 /// also lists the directories again at this interval.
 const IDLE: Duration = Duration::from_secs(30);
 

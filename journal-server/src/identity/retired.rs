@@ -1,6 +1,6 @@
 //! Retired directories: the data that a node has set aside. `node/retirement.rs` lists the reasons.
 //!
-//! `retired/<cluster id>-<node id>` is a whole data directory, so `journal verify` and `journal salvage` read it, and
+//! `retired/<cluster id>-<node id>` is a whole data directory, so `journal verify` and `journal restore` read it, and
 //! nothing here deletes it. The name has the node id, because a node may join a cluster that has recovered, and retire
 //! from it again.
 //!

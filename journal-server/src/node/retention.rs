@@ -20,7 +20,6 @@ use crate::node::catalogue::Groups;
 use crate::node::clocks::Now;
 use crate::node::membership::catalogue_tail;
 use crate::raft::reading::read;
-use crate::salvage::is_client_entry;
 use crate::state::Retention;
 
 /// The lowest limit by size, in bytes. The log's index knows sizes only in steps of 64 KiB.
@@ -119,7 +118,7 @@ async fn first_if_before(
     while !range.is_empty() {
         let entries = read(log, offload, range.start, range.end, PROBE_BYTES).await?;
         range.start = entries.last().context("the log ends before its tail")?.id.position + 1;
-        if let Some(entry) = entries.into_iter().find(is_client_entry) {
+        if let Some(entry) = entries.into_iter().find(journal_log::LogEntry::is_from_client) {
             return Ok((entry.stamp.time_ms() < time_ms).then_some(entry.id.position));
         }
     }

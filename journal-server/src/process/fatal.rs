@@ -53,13 +53,19 @@ impl ExitReason {
     /// which systemd restarts the process, because the shortage may be temporary. Missing or damaged data gets
     /// `DataDir`, which prevents a restart, because an operator must repair the data first.
     pub fn of(error: &anyhow::Error) -> ExitReason {
+        let cause = error.chain().find_map(|cause| cause.downcast_ref::<io::Error>());
+        cause.map_or(ExitReason::DataDir, |cause| ExitReason::of_io(cause.kind()))
+    }
+
+    /// Like [`ExitReason::of`], for an error of the file system.
+    pub fn of_io(kind: io::ErrorKind) -> ExitReason {
         use std::io::ErrorKind::{InvalidData, NotFound, PermissionDenied};
         use std::io::ErrorKind::{OutOfMemory, QuotaExceeded, StorageFull, WouldBlock};
-        match error.chain().find_map(|cause| cause.downcast_ref::<io::Error>()).map(io::Error::kind) {
+        match kind {
             // A shortage of disk space, open files, threads or memory.
-            Some(StorageFull | QuotaExceeded | WouldBlock | OutOfMemory) => ExitReason::Start,
-            None | Some(InvalidData | NotFound | PermissionDenied) => ExitReason::DataDir,
-            Some(_) => ExitReason::FailedDisk,
+            StorageFull | QuotaExceeded | WouldBlock | OutOfMemory => ExitReason::Start,
+            InvalidData | NotFound | PermissionDenied => ExitReason::DataDir,
+            _ => ExitReason::FailedDisk,
         }
     }
 }

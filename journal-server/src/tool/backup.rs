@@ -1,7 +1,7 @@
-//! `journal backup` and `journal restore`: copy a journal to a file and back, with its positions, times and writers.
+//! `journal backup`: copies a journal to a file, with its positions, times and writers. Also reads such a file for a
+//! restore.
 //!
-//! Neither command replaces anything, and neither shows a partial result. A file gets its name only once it is complete
-//! and synced. A journal is written into a filling (ADR 28), which is published only after the whole file was verified.
+//! The command replaces no file, and shows no partial result: a file gets its name only once it is complete and synced.
 //!
 //! ```text
 //! file   = "journal backup 1\n", record of the header (JSON), records of runs (`TailRun`)
@@ -14,14 +14,13 @@
 use std::fs::File;
 use std::io::{BufReader, BufWriter, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
-use futures::StreamExt;
+use futures::{StreamExt, stream};
 use journal_client::{
-    Entry, Filling, FillingKind, Journal, JournalIdentity, NewFilling, Origin, ReadJournal, RemoteJournal, Run,
-    RunReader, Stage, TailEntry, TailError, TrimPolicy,
+    JournalIdentity, ReadJournal, RemoteJournal, Retention, Run, RunReader, Stage, TailError, TrimPolicy,
 };
 use prost::Message;
 use proto::journal::TailRun;
@@ -29,7 +28,7 @@ use proto::{JournalName, Lineage, Position};
 use serde::{Deserialize, Serialize};
 use tempfile::NamedTempFile;
 
-use crate::salvage::{first_for, limits_advice};
+use crate::restore::Source;
 use crate::state::stem;
 use crate::tool::connect::Connection;
 use crate::tool::journals::find;
@@ -55,22 +54,6 @@ pub struct Backup {
     /// The file to create
     #[arg(long, value_name = "FILE")]
     to: PathBuf,
-}
-
-#[derive(clap::Args)]
-#[command(after_help = "\
-Every entry keeps its position, time and writer. An existing journal is never changed. Clients find the new journal
-only once it is complete. If the command is interrupted, run it again.
-
-Examples:
-  journal restore audit --from audit.backup
-  journal restore audit-of-may --from audit.backup     # a copy beside the original")]
-pub struct Restore {
-    /// The journal to create
-    journal: JournalName,
-    /// A file that `journal backup` has written
-    #[arg(long, value_name = "FILE")]
-    from: PathBuf,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -114,12 +97,9 @@ pub async fn backup(connection: &Connection, Backup { journal: name, to }: Backu
             max_size_bytes: info.retention.bytes,
         };
         let file = NamedTempFile::with_prefix_in(format!("{name}.partial-"), directory).with_context(cannot_write)?;
-        match write(&journal, &header, file.as_file()).await {
-            Err(error) if matches!(error.downcast_ref(), Some(TailError::Gap { .. })) => {
-                range = bounds(&journal).await?
-            }
-            written => {
-                let entries = written.with_context(cannot_write)?;
+        match write(&journal, &header, file.as_file()).await.with_context(cannot_write)? {
+            Written::Trimmed => range = bounds(&journal).await?,
+            Written::Whole { entries } => {
                 file.persist_noclobber(&to).map_err(|failed| failed.error).with_context(cannot_write)?;
                 File::open(directory).and_then(|directory| directory.sync_all()).with_context(cannot_write)?;
                 println!("{} has {entries} entries of {name}, from {} to {}", to.display(), range.start, range.tail);
@@ -130,8 +110,14 @@ pub async fn backup(connection: &Connection, Backup { journal: name, to }: Backu
     bail!("no file was written, because {name} is trimmed faster than it is read: raise its limit, or pause its trims")
 }
 
-/// Writes and syncs the whole file. Returns the number of entries.
-async fn write(journal: &RemoteJournal, header: &Header, file: &File) -> anyhow::Result<usize> {
+enum Written {
+    /// The file is complete and synced.
+    Whole { entries: usize },
+    /// A trim has deleted entries before they were read.
+    Trimmed,
+}
+
+async fn write(journal: &RemoteJournal, header: &Header, file: &File) -> anyhow::Result<Written> {
     let (mut out, mut checksum) = (BufWriter::new(file), crc32fast::Hasher::new());
     out.write_all(MAGIC)?;
     let mut record = |body: Vec<u8>| {
@@ -144,14 +130,17 @@ async fn write(journal: &RemoteJournal, header: &Header, file: &File) -> anyhow:
     let mut runs = journal.tail(next).await?;
     while next < tail {
         let run = tokio::time::timeout(SILENCE_MAX, runs.next()).await.ok().flatten();
-        let mut run = run.context("no node sends the journal's entries")??;
+        let mut run = match run.context("no node sends the journal's entries")? {
+            Err(TailError::Gap { .. }) => return Ok(Written::Trimmed),
+            run => run?,
+        };
         run.entries.retain(|entry| entry.position < tail);
         (next, entries) = (run.to.min(tail), entries + run.entries.len());
         record(TailRun::from(Run { to: next, mark: None, ..run }).encode_to_vec())?;
     }
     out.flush()?;
     file.sync_all()?;
-    Ok(entries)
+    Ok(Written::Whole { entries })
 }
 
 /// The records of a file.
@@ -190,94 +179,28 @@ impl Records {
     }
 }
 
-pub async fn restore(connection: &Connection, Restore { journal: name, from }: Restore) -> anyhow::Result<()> {
-    let (records, header) = Records::open(&from).with_context(|| format!("cannot read {}", from.display()))?;
-    let admin = connection.admin()?;
-    let exists = format!("the journal {name} exists already: restore under another name, or `journal delete {name}`");
-    if let Some(holder) = admin.list().await?.into_iter().find(|it| it.name == name.as_str()) {
-        let is_same = holder.filled_from.is_some_and(|it| (it.key, it.position.0) == (header.key, header.tail));
-        ensure!(!is_same, "the journal {name} was already restored from this backup, and is left unchanged");
-        bail!(exists);
-    }
-    let new = NewFilling {
-        name: name.clone(),
-        policy: TrimPolicy::Free,
-        first: first_for(header.start),
-        parent: None,
-        // Readers of the source may follow a journal of its name, but must not take a copy beside it for their own.
-        kind: if name.as_str() == header.name { FillingKind::Replacement } else { FillingKind::Copy },
-        source: Some(JournalIdentity {
-            key: header.key,
-            lineage: Lineage(header.lineage),
-            generation: header.generation,
-        }),
-        source_position: Position(header.tail),
-        generation_above: 0,
-        now_ms: UNIX_EPOCH.elapsed()?.as_millis() as u64,
-    };
-    let filling = admin.begin_filling(new).await.with_context(|| format!("cannot create {name}"))?;
-    // A journal may have taken the name since the check above, and publishing would close that journal.
-    let filled =
-        if filling.closes().is_none() { fill(&filling, records, &header).await } else { Err(anyhow::anyhow!(exists)) };
-    let entries = match filled {
-        Ok(entries) => entries,
-        Err(error) => {
-            // If this fails, too, the next restore deletes the filling.
-            drop(filling.abandon().await);
-            return Err(error.context(format!("{name} is not restored, and the command can be run again")));
+/// Reads the header of a file. The rest is read and verified while the source is restored.
+pub fn open(path: &Path) -> anyhow::Result<Source> {
+    let (mut records, header) = Records::open(path)?;
+    let start = Position(header.start);
+    let tail = Position(header.tail);
+    let mut reader = RunReader::new(start);
+    let mut next_run = move || {
+        if reader.next >= tail {
+            ensure!(records.file.read(&mut [0])? == 0, "the file is damaged: it goes on after its end");
+            return Ok(None);
         }
+        Ok(Some(reader.take(TailRun::decode(records.read()?)?)?))
     };
-    filling.publish().await.with_context(|| format!("{name} may not be restored: run the command again"))?;
-    println!("{name} is restored with {entries} entries, from {} to {}", header.start, header.tail);
-    limits_advice(&name, header.max_age_seconds, header.max_size_bytes).iter().for_each(|line| println!("{line}"));
-    Ok(())
-}
-
-/// Gives every entry of the file its old position. Returns the number of entries.
-async fn fill(filling: &Filling, mut records: Records, header: &Header) -> anyhow::Result<usize> {
-    let (journal, tail) = (filling.journal(), Position(header.tail));
-    let (mut reader, mut next, mut entries) = (RunReader::new(Position(header.start)), Position::NONE, 0);
-    let stream = journal.appender().await?;
-    while reader.next < tail {
-        let run = reader.take(TailRun::decode(records.read()?)?)?;
-        entries += run.entries.len();
-        for stretch in run.entries.chunk_by(|a, b| a.position.next() == b.position) {
-            if next != stretch[0].position {
-                skip_to(journal, stretch[0].position).await?;
-            }
-            let copy = |TailEntry { payload, crc, time_ms, writer, .. }: TailEntry| Entry {
-                payload,
-                crc,
-                urgent: false,
-                origin: Some(Box::new(Origin { time_ms, writer })),
-            };
-            for (ticket, entry) in
-                stream.append(stretch.iter().cloned().map(copy).collect()).await.into_iter().zip(stretch)
-            {
-                let (got, wanted) = (ticket.await?, entry.position);
-                ensure!(got == wanted, "an entry got position {got} instead of {wanted}: the leader has changed");
-                next = got.next();
-            }
-        }
-    }
-    ensure!(records.file.read(&mut [0])? == 0, "the file is damaged: it goes on after its end");
-    // Readers have saved positions up to the old tail, so no new entry may get a lower one.
-    skip_to(journal, tail).await?;
-    if journal.check_tail().await?.start.0 < header.start {
-        journal.trim(Position(header.start)).await?;
-    }
-    // The quota comes last, because the source may have been slightly above it.
-    if header.quota_bytes > 0 {
-        filling.set_quota(header.quota_bytes).await.context("cannot set the quota")?;
-    }
-    Ok(entries)
-}
-
-/// Uses up the positions below `position`, which held Raft's own records in the source. A trim that deletes nothing
-/// takes one position, and unlike an empty entry it is invisible to readers.
-async fn skip_to(journal: &RemoteJournal, position: Position) -> anyhow::Result<()> {
-    while journal.check_tail().await?.tail < position {
-        journal.trim(Position::NONE).await?;
-    }
-    Ok(())
+    Ok(Source {
+        name: header.name,
+        identity: JournalIdentity { key: header.key, lineage: Lineage(header.lineage), generation: header.generation },
+        start,
+        tail,
+        committed: tail,
+        last_in_doubt: None,
+        quota_bytes: header.quota_bytes,
+        retention: Retention { age_seconds: header.max_age_seconds, bytes: header.max_size_bytes },
+        runs: stream::iter(std::iter::from_fn(move || next_run().transpose())).boxed(),
+    })
 }

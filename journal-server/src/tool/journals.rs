@@ -43,7 +43,7 @@ pub struct Create {
 enum Policy {
     /// Trimmed by any client with the right to trim: queues, audit logs
     Free,
-    /// Trimmed only below a registered checkpoint: adapters
+    /// Trimmed only below a registered checkpoint; reserved for adapters
     Checkpointed,
 }
 
@@ -181,7 +181,7 @@ pub async fn list(connection: &Connection, args: List) -> anyhow::Result<()> {
         writeln!(out, "{line}")?;
     }
     for JournalInfo { name, .. } in journals.iter().filter(|journal| journal.stage == Stage::Filling) {
-        eprintln!("{name} is incomplete: run its import, restore or salvage again, or `journal delete {name}`");
+        eprintln!("{name} is incomplete: run its import or restore again, or `journal delete {name}`");
     }
     Ok(())
 }

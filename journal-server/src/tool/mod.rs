@@ -17,8 +17,8 @@ mod journals;
 mod level;
 mod members;
 mod repair;
+mod restore;
 mod retention;
-mod salvage;
 pub mod status;
 mod tail;
 mod transfer;
@@ -83,8 +83,8 @@ enum Command {
     Trim(trim::Args),
     /// Copy a journal to a file
     Backup(backup::Backup),
-    /// Create a journal from the file of a backup
-    Restore(backup::Restore),
+    /// Create a journal from the file of a backup, or from the data directory of a stopped node
+    Restore(restore::Args),
 
     /// Check the data directory of a stopped node for damage
     Verify(verify::Args),
@@ -92,8 +92,6 @@ enum Command {
     Dump(dump::Args),
     /// Delete a stopped node's damaged entries, if no peer can restore them
     Repair(repair::Args),
-    /// Copy the journals of a stopped node of a lost cluster into a new cluster
-    Salvage(salvage::Args),
 
     /// Make or renew a certificate authority's files for nodes, adapters and clients
     Certificates(certificates::Args),
@@ -146,11 +144,10 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         Command::Tail(args) => tail::run(connection, args).await,
         Command::Trim(args) => trim::run(connection, args).await,
         Command::Backup(args) => backup::backup(connection, args).await,
-        Command::Restore(args) => backup::restore(connection, args).await,
+        Command::Restore(args) => restore::run(connection, args).await,
         Command::Verify(args) => verify::run(args),
         Command::Dump(args) => dump::run(args),
         Command::Repair(args) => repair::run(args),
-        Command::Salvage(args) => salvage::run(connection, args).await,
         Command::Certificates(args) => certificates::run(args),
         Command::Bench(args) => bench::run(args),
     }

@@ -20,7 +20,7 @@ The first sentence says whether writes work, and the lines after it say what to 
 Times are milliseconds of the last minute: median, 99th percentile, longest. LAG is how far the slowest
 follower is behind its leader, in positions. RESTORED is the generation of a journal: the time of its
 restore. TAIL of a checkpoint is the size of the entries after it, which a reader must replay after loading the
-checkpoint. NAME.filling-ID is an unfinished import, restore or salvage; NAME.closed-ID was replaced by one.
+checkpoint. NAME.filling-ID is an unfinished import or restore; NAME.closed-ID was replaced by one.
 LIMIT is the age and the size beyond which a journal is trimmed: see `journal retention`.
 
 Examples:

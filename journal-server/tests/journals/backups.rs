@@ -46,7 +46,7 @@ async fn a_restored_journal_has_the_same_entries_and_no_others() {
     // Neither command replaces anything when it is repeated.
     let (bytes, later) = (std::fs::read(&file).unwrap(), new.tool(&["append", "audit", "later"]));
     assert!(new.refused(&["backup", "audit", "--to", &file]).contains("exists already"));
-    assert!(new.refused(&["restore", "audit", "--from", &file]).contains("already restored from this backup"));
+    assert!(new.refused(&["restore", "audit", "--from", &file]).contains("already restored from this source"));
     assert!(old.refused(&["restore", "audit", "--from", &file]).contains("exists already"));
     assert!(std::fs::read(&file).unwrap() == bytes && std::fs::read_dir(dir.path()).unwrap().count() == 1);
     assert_eq!((all(&new, "audit").await.len(), old.described().await.closed), (12, false), "{later}");
@@ -54,6 +54,48 @@ async fn a_restored_journal_has_the_same_entries_and_no_others() {
     old.tool(&["restore", "copy", "--from", &file]);
     assert_eq!(all(&old, "copy").await, held);
     assert_ne!(old.journal("copy", TrimPolicy::Free).await.describe().await.unwrap().lineage, source.lineage);
+}
+
+/// The node restarts between the entries, so the record of a new leader lies between them.
+#[tokio::test]
+async fn a_file_and_a_directory_restore_exactly_what_clients_wrote() {
+    let mut old = Node::ready().await;
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("audit.backup").display().to_string();
+    old.journal("audit", TrimPolicy::Free).await;
+    old.tool(&["append", "audit", "one", "two", "three"]);
+    old.restart();
+    old.journal("audit", TrimPolicy::Free).await;
+    old.tool(&["append", "audit", "four", "five"]);
+    old.tool(&["quota", "audit", "1GiB"]);
+    old.tool(&["retention", "audit", "--max-age=30d", "--yes"]);
+    let written = all(&old, "audit").await;
+    assert_eq!(written.len(), 5);
+    assert!(written[2].position.next() < written[3].position, "{written:?}");
+    old.tool(&["backup", "audit", "--to", &file]);
+    let source = old.described().await;
+    old.stop();
+
+    for from in [&file, old.data_dir()] {
+        let new = Node::ready().await;
+        let printed = new.tool(&["restore", "audit", "--from", from]);
+        assert_eq!(all(&new, "audit").await, written, "from {from}");
+        assert!(new.described().await.is_replacement_of(&source.identity()), "from {from}");
+        assert!(new.tool(&["quota", "audit"]).contains("1.0 GiB"), "from {from}");
+        assert!(printed.contains("`journal retention audit --max-age 30d`"), "{printed}");
+    }
+}
+
+#[tokio::test]
+async fn a_closed_journal_is_restored_under_its_old_name() {
+    let mut old = Node::ready().await;
+    old.aged([2, 1]).await;
+    let written = all(&old, "audit").await;
+    let closed = old.begin().await.publish().await.unwrap().closed.unwrap();
+    old.stop();
+    let (new, printed) = old.restore(&closed.name).await;
+    assert!(printed.contains("was closed in the old cluster"), "{printed}");
+    assert_eq!(all(&new, "audit").await, written);
 }
 
 #[tokio::test]

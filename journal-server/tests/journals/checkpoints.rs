@@ -1,13 +1,16 @@
-//! Checkpoints on one real node: the clauses of the journal's contract, the use of disk space, and restoring
-//! checkpoints.
+//! Checkpoints on one real node: the clauses of the journal's contract, the use of disk space, and reading the
+//! checkpoints of a stopped node.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
 use journal_client::{
-    Cluster, Entry, Error, Journal, NewJournal, NodeStatus, Reason, Settings, TcpConnector, TrimPolicy, conformance,
+    Cluster, Entry, Error, Journal, NewJournal, NodeStatus, ReadJournal, Reason, RetiredJournal, Settings,
+    TcpConnector, TrimPolicy, conformance,
 };
+use journal_log::disk::real::RealFs;
+use journal_server::api::stopped_journal;
 use proto::Position;
 
 use crate::{Node, fill_and_checkpoint, registered};
@@ -105,8 +108,25 @@ async fn a_checkpoint_without_pieces_is_refused() {
     }
 }
 
+/// The journal `kubernetes` of a stopped node, as a recovery reads it.
+fn stopped(node: &Node) -> RetiredJournal {
+    stopped_journal(Arc::new(RealFs), node.dir.path(), &"kubernetes".parse().unwrap(), true).unwrap()
+}
+
 #[tokio::test]
-async fn a_trimmed_journal_is_restored_with_its_checkpoints() {
+async fn a_checkpointed_journal_is_refused_whatever_its_entries_are() {
+    let mut lost = Node::start().await;
+    let journal = lost.journal("kubernetes", TrimPolicy::Checkpointed).await;
+    journal.append(Entry::new("of any program")).await.unwrap();
+    lost.stop();
+    let new = Node::ready().await;
+    let refused = new.refused(&["restore", "kubernetes", "--from", lost.data_dir()]);
+    assert!(refused.contains("run `etcd-adapter recover"), "{refused}");
+    assert!(new.listed().await.is_empty());
+}
+
+#[tokio::test]
+async fn a_trimmed_journal_of_a_stopped_node_has_its_checkpoints() {
     let mut lost = Node::start().await;
     let journal = lost.journal("kubernetes", TrimPolicy::Checkpointed).await;
     fill_and_checkpoint(&*journal, "a").await;
@@ -117,15 +137,14 @@ async fn a_trimmed_journal_is_restored_with_its_checkpoints() {
     let old = journal.describe().await.unwrap();
     lost.stop();
 
-    let (node, _) = lost.restore("kubernetes").await;
-    let journal = node.journal("kubernetes", TrimPolicy::Checkpointed).await;
+    let journal = stopped(&lost);
     let new = journal.describe().await.unwrap();
     let positions = |it: &journal_client::Description| -> Vec<_> {
         it.checkpoints.iter().map(|it| it.registered.map(|it| (it.position, it.hash))).collect()
     };
     assert_eq!(positions(&new), positions(&old));
-    assert!(new.is_replacement_of(&old.identity()), "{new:?}");
-    let pieces = journal.checkpoint(new.checkpoints[0].id);
+    assert_eq!(new.identity(), old.identity());
+    let pieces = journal.read_checkpoint(new.checkpoints[0].id);
     let mut runs = pieces.tail(Position(1)).await.unwrap();
     let entry = loop {
         if let Some(entry) = runs.next().await.unwrap().unwrap().entries.pop() {
@@ -137,20 +156,15 @@ async fn a_trimmed_journal_is_restored_with_its_checkpoints() {
 
 /// The test damages an entry between two checkpoints, and `journal repair --accept-loss` cuts the log there. So the
 /// newer checkpoint covers entries that are lost. The cut also removes the command that trimmed the journal, but the
-/// restored journal must still show that it was trimmed.
+/// journal must still show that it was trimmed.
 #[tokio::test]
-async fn a_checkpoint_beyond_the_end_of_the_log_is_not_restored() {
+async fn a_checkpoint_beyond_the_end_of_the_log_is_left_out() {
     const DAMAGED: [u8; 3000] = [9; 3000];
     let mut lost = Node::start().await;
     let journal = lost.journal("kubernetes", TrimPolicy::Checkpointed).await;
-    // A restored journal begins 64 positions before its first restored entry. Append more than 64 entries that will be
-    // trimmed, so that the restored journal begins above position 1.
-    for ticket in journal.appender().await.unwrap().append(vec![Entry::new(vec![1]); 100]).await {
-        ticket.await.unwrap();
-    }
     fill_and_checkpoint(&*journal, "a").await;
     let damaged = journal.append(Entry::new(DAMAGED.to_vec())).await.unwrap();
-    let newer = fill_and_checkpoint(&*journal, "b").await;
+    fill_and_checkpoint(&*journal, "b").await;
     let old = journal.describe().await.unwrap();
     let log = lost.dir.path().join(format!("groups/{}", old.id));
     while log.join("0000000000000001.seg").exists() {
@@ -167,9 +181,7 @@ async fn a_checkpoint_beyond_the_end_of_the_log_is_not_restored() {
     }
     lost.tool(&["repair", lost.data_dir(), "--accept-loss", "--yes"]);
 
-    let (node, output) = lost.restore("kubernetes").await;
-    assert!(output.contains(&format!("checkpoint {newer} is not restored: it is at position")), "{output}");
-    let journal = node.journal("kubernetes", TrimPolicy::Checkpointed).await;
+    let journal = stopped(&lost);
     assert_eq!(journal.check_tail().await.unwrap().tail, damaged);
     let new = journal.describe().await.unwrap();
     let positions: Vec<Position> = new.checkpoints.iter().map(|it| it.registered.unwrap().position).collect();

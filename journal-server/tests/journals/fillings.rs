@@ -1,4 +1,4 @@
-//! Fillings on real nodes: salvage, its interruptions, the closing of the journal that is replaced, and deletion.
+//! Fillings on real nodes: restores, their interruptions, the closing of the journal that is replaced, and deletion.
 
 use std::sync::Arc;
 use std::task::Poll;
@@ -10,7 +10,7 @@ use journal_client::{
     Reason, Settings, TailEntry, TcpConnector, TrimPolicy, conformance,
 };
 use journal_log::disk::real::RealFs;
-use journal_server::salvage::salvage;
+use journal_server::restore::{Source, restore};
 use proto::journal::CloseRequest;
 use proto::journal::journal_client::JournalClient;
 use proto::{JournalName, Position};
@@ -46,13 +46,12 @@ pub fn connector() -> Arc<TcpConnector> {
     Arc::new(TcpConnector::new(None, false).unwrap())
 }
 
-/// The entries that are not empty.
 pub async fn entries(journal: &dyn ReadJournal) -> Vec<TailEntry> {
     let Description { start, tail, .. } = journal.describe().await.unwrap();
     let (mut runs, mut entries) = (journal.tail(start).await.unwrap(), Vec::new());
     loop {
         let run = runs.next().await.unwrap().unwrap();
-        entries.extend(run.entries.into_iter().filter(|entry| !entry.payload.is_empty()));
+        entries.extend(run.entries);
         if run.to >= tail {
             return entries;
         }
@@ -79,9 +78,14 @@ impl Node {
         self.client.latest(&name(), None).await.unwrap().1
     }
 
-    /// Salvages `audit` from the stopped node `lost`, with --replace.
-    async fn salvage(&self, lost: &Node, report: &mut (dyn FnMut(String) + Send)) -> anyhow::Result<()> {
-        salvage(Arc::new(RealFs), lost.dir.path(), &self.client, &[name()], true, 5000, report).await
+    /// Restores `audit`, with --replace.
+    async fn replace_from(&self, source: Source) -> anyhow::Result<()> {
+        restore(&self.client, &name(), source, true, 5000, &mut drop).await
+    }
+
+    /// The journal `audit` of this stopped node.
+    async fn source(&self) -> Source {
+        Source::of_directory(Arc::new(RealFs), self.dir.path(), &name(), &mut drop).await.unwrap()
     }
 }
 
@@ -106,20 +110,21 @@ async fn lost_node() -> (Node, Vec<TailEntry>) {
     (lost, held)
 }
 
-/// The salvage is dropped, as if it were killed, when it has copied the entries but not the checkpoint.
+/// The restore is dropped, as if it were killed, when it has copied the entries.
 #[tokio::test]
-async fn an_interrupted_salvage_is_invisible_and_can_be_repeated() {
-    let ((lost, held), new) = (lost_node().await, Node::ready().await);
-    let reached = tokio::sync::Notify::new();
-    let mut report = |line: String| {
-        if line.starts_with("copying the checkpoint") {
-            reached.notify_one();
-        }
-    };
+async fn an_interrupted_restore_is_invisible_and_can_be_repeated() {
+    let (lost, held) = lost_node().await;
+    let new = Node::ready().await;
+    let (copied, is_copied) = tokio::sync::oneshot::channel();
+    let stall = futures::stream::once(async move {
+        copied.send(()).unwrap();
+        std::future::pending().await
+    });
+    let mut source = lost.source().await;
+    source.runs = source.runs.chain(stall).boxed();
     tokio::select! {
-        biased;
-        () = reached.notified() => {}
-        done = new.salvage(&lost, &mut report) => panic!("not interrupted: {done:?}"),
+        _ = is_copied => {}
+        done = new.replace_from(source) => panic!("not interrupted: {done:?}"),
     }
     let filling = new.listed().await.remove(0);
     assert!(filling.starts_with("audit.filling-"), "{filling}");
@@ -129,43 +134,61 @@ async fn an_interrupted_salvage_is_invisible_and_can_be_repeated() {
     let status = new.tool(&["status"]);
     assert!(status.contains(&format!("! unfinished-filling: {filling} is incomplete")), "{status}");
 
-    let output = new.tool(&["salvage", lost.data_dir(), "audit"]);
-    assert!(output.contains("audit is restored up to"), "{output}");
+    let output = new.tool(&["restore", "audit", "--from", lost.data_dir()]);
+    assert!(output.contains("audit is restored with 2 entries"), "{output}");
+    assert!(output.contains("the checkpoints of audit are not restored"), "{output}");
+    assert!(output.contains("also has these journals: ready"), "{output}");
     assert_eq!(new.listed().await, ["audit"]);
     assert_eq!(entries(&*new.journal("audit", TrimPolicy::Free).await).await, held, "positions, times and writers");
     let restored = new.described().await;
-    assert_eq!(restored.checkpoints.len(), 1);
 
     // Even with --replace, a repetition must not discard what was appended since.
     new.tool(&["append", "audit", "new"]);
-    let output = new.tool(&["salvage", lost.data_dir(), "audit", "--replace"]);
-    assert!(output.contains("audit is already restored"), "{output}");
+    let output = new.refused(&["restore", "audit", "--from", lost.data_dir(), "--replace"]);
+    assert!(output.contains("audit was already restored"), "{output}");
     assert_eq!(new.described().await.identity(), restored.identity());
+}
+
+/// Two nodes know the same entries to be committed, and hold different ones after them.
+#[tokio::test]
+async fn a_source_with_another_last_entry_is_not_taken_for_restored() {
+    let (lost, held) = lost_node().await;
+    let new = Node::ready().await;
+    let last = held.last().unwrap();
+    let ending_in =
+        async |entry: TailEntry| Source { committed: last.position, last_in_doubt: Some(entry), ..lost.source().await };
+    new.replace_from(ending_in(last.clone()).await).await.unwrap();
+    let repeated = new.replace_from(ending_in(last.clone()).await).await.unwrap_err();
+    assert!(repeated.to_string().contains("already restored"), "{repeated}");
+    new.replace_from(ending_in(TailEntry { payload: "other".into(), ..last.clone() }).await).await.unwrap();
 }
 
 /// Each attempt is dropped one step later than the one before, until an attempt completes.
 #[tokio::test]
-async fn a_salvage_may_be_killed_at_any_point() {
+async fn a_restore_may_be_killed_at_any_point() {
     let ((lost, held), new) = (lost_node().await, Node::ready().await);
     let old = new.journal("audit", TrimPolicy::Free).await;
     let position = old.append(Entry::new("old")).await.unwrap();
-    assert!(new.refused(&["salvage", lost.data_dir(), "audit"]).contains("already has a journal audit"));
+    assert!(new.refused(&["restore", "audit", "--from", lost.data_dir()]).contains("audit exists already"));
     let old_id = old.describe().await.unwrap().id;
     for steps in 1.. {
-        let mut report = |_: String| ();
-        let (mut attempt, mut left) = (Box::pin(new.salvage(&lost, &mut report)), steps);
+        let mut attempt = Box::pin(new.replace_from(lost.source().await));
+        let mut left = steps;
         let done = std::future::poll_fn(|cx| {
             left -= 1;
             match attempt.as_mut().poll(cx) {
                 Poll::Pending if left > 0 => Poll::Pending,
-                outcome => Poll::Ready(matches!(outcome, Poll::Ready(Ok(())))),
+                Poll::Pending => Poll::Ready(false),
+                // An earlier attempt may have been dropped after it had published the journal.
+                Poll::Ready(Err(error)) => Poll::Ready(error.to_string().contains("already restored")),
+                Poll::Ready(Ok(())) => Poll::Ready(true),
             }
         });
         let done = done.await;
         drop(attempt);
         let (journal, now) = new.client.latest(&name(), None).await.unwrap();
         if now.id != old_id {
-            assert_eq!((entries(&journal).await, now.checkpoints.len()), (held.clone(), 1), "after {steps} steps");
+            assert_eq!(entries(&journal).await, held, "after {steps} steps");
         }
         if done {
             break;
@@ -178,7 +201,7 @@ async fn a_salvage_may_be_killed_at_any_point() {
 }
 
 #[tokio::test]
-async fn two_salvages_of_one_directory_have_different_identities() {
+async fn two_restores_of_one_directory_have_different_identities() {
     let (lost, _) = lost_node().await;
     let (first, _) = lost.restore("audit").await;
     let (second, _) = lost.restore("audit").await;

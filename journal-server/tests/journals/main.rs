@@ -1,4 +1,4 @@
-//! The life of journals on real nodes: checkpoints, fillings, closing, salvage and retirement.
+//! The life of journals on real nodes: checkpoints, fillings, closing, restores and retirement.
 
 #![allow(clippy::unwrap_used)]
 
@@ -10,6 +10,7 @@ mod fillings;
 mod retention;
 mod retirement;
 
+use std::path::Path;
 use std::process::{Child, Command, Output};
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,13 +33,22 @@ impl Node {
     async fn start() -> Node {
         let dir = tempfile::tempdir().unwrap();
         let address = address::free_address();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_journal-server"));
-        command.args(["--name=alone", "--segment-size=1MiB", "--entry-max=256KiB", "--log-level=error"]);
-        command.arg(format!("--data-dir={}", dir.path().display())).arg(format!("--listen={address}"));
-        let process = command.arg(format!("--initial-cluster=alone={address}")).spawn().unwrap();
+        let process = Node::spawn(dir.path(), &address);
         let connector = Arc::new(TcpConnector::new(None, false).unwrap());
         let client = Cluster::new([&address], connector, Settings::default()).unwrap();
         Node { process, address, client, dir }
+    }
+
+    fn spawn(dir: &Path, address: &str) -> Child {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_journal-server"));
+        command.args(["--name=alone", "--segment-size=1MiB", "--entry-max=256KiB", "--log-level=error"]);
+        command.arg(format!("--data-dir={}", dir.display())).arg(format!("--listen={address}"));
+        command.arg(format!("--initial-cluster=alone={address}")).spawn().unwrap()
+    }
+
+    fn restart(&mut self) {
+        self.stop();
+        self.process = Node::spawn(self.dir.path(), &self.address);
     }
 
     async fn journal(&self, name: &str, policy: TrimPolicy) -> Arc<dyn Journal> {
@@ -80,11 +90,11 @@ impl Node {
     }
 
     /// Starts a new cluster and restores a journal of this stopped node into it. Returns the new cluster's node, and
-    /// the output of `journal salvage`.
+    /// the output of `journal restore`.
     async fn restore(&self, name: &str) -> (Node, String) {
         let new = Node::start().await;
         new.journal("ready", TrimPolicy::Free).await;
-        let output = new.tool(&["salvage", self.data_dir(), name]);
+        let output = new.tool(&["restore", name, "--from", self.data_dir()]);
         (new, output)
     }
 

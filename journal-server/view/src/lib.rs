@@ -522,17 +522,17 @@ fn problems(view: &View, statuses: &[&NodeStatus]) -> Vec<String> {
     problems
 }
 
-/// The problem that an import, restore or salvage leaves if it is interrupted.
+/// The problem that an import or restore leaves if it is interrupted.
 fn unfinished(Journal { name, state, .. }: &Journal) -> Option<String> {
     let what = match state {
         JournalState::Open | JournalState::Replaced => return None,
         JournalState::Filling => format!(
-            "{name} is incomplete: unless its import, restore or salvage still runs, run that command again, or \
+            "{name} is incomplete: unless its import or restore still runs, run that command again, or \
              `journal delete {name}`"
         ),
-        JournalState::AwaitsReplacement => format!(
-            "{name} is closed, and its replacement is not published: run the restore or salvage again, with --replace"
-        ),
+        JournalState::AwaitsReplacement => {
+            format!("{name} is closed, and its replacement is not published: run the restore again, with --replace")
+        }
     };
     Some(format!("{}: {what}", Trouble::UNFINISHED_FILLING))
 }

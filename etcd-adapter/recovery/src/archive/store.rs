@@ -53,7 +53,7 @@ const READ_AHEAD: usize = 2;
 /// Number of `registered` objects (the metadata of checkpoints) that are read concurrently.
 const RECORDS_AT_ONCE: usize = 16;
 
-/// The identity of an archived journal. Each import, restore and salvage has a timeline of its own, because it has a
+/// The identity of an archived journal. Each import, restore and recovery has a timeline of its own, because it has a
 /// key of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Timeline {

@@ -104,7 +104,7 @@ impl Report {
             }));
         }
         let others: BTreeSet<&str> = now.logs_of(old).flat_map(|log| &log.others).map(String::as_str).collect();
-        let stays = |name: &&str| format!("the journal `{name}` is not part of this recovery: see `journal salvage`");
+        let stays = |name: &&str| format!("the journal `{name}` is not part of this recovery: see `journal restore`");
         notes.extend(others.iter().map(stays));
         Report { old, new: old, source: place, end, verified, time_ms, unheard, verdict, notes }
     }
