@@ -9,6 +9,7 @@
 
 mod channel;
 mod checkpoint;
+mod checkpoint_writer;
 #[cfg(feature = "testing")]
 pub mod conformance;
 mod error;
@@ -24,6 +25,7 @@ pub mod tls;
 pub mod transport;
 
 pub use checkpoint::{Checkpoint, ContentHash, Registered};
+pub use checkpoint_writer::{CheckpointWriter, PieceError};
 pub use error::{AppendError, Error, Reason, Refusal, TailError};
 pub use identity::{FilledFrom, JournalIdentity};
 pub use journal::{

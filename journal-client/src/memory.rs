@@ -98,6 +98,12 @@ impl MemoryJournal {
         self.shared.state.lock().fates.push_back(fate);
     }
 
+    /// The journal that holds the pieces of a checkpoint, so that a test can set their outcomes.
+    pub fn pieces(&self, id: JournalId) -> Option<MemoryJournal> {
+        let state = self.shared.state.lock();
+        state.checkpoints.iter().find(|(checkpoint, _)| checkpoint.id == id).map(|(_, journal)| journal.clone())
+    }
+
     /// Replaces the system clock as the source of entry timestamps. `now_ms` returns milliseconds since 1970.
     pub fn set_clock(&self, now_ms: impl Fn() -> u64 + Send + 'static) {
         self.shared.state.lock().clock = Box::new(now_ms);
@@ -390,9 +396,8 @@ impl Journal for MemoryJournal {
     }
 
     fn checkpoint(&self, id: JournalId) -> Arc<dyn Journal> {
-        let state = self.shared.state.lock();
-        match state.checkpoints.iter().find(|(checkpoint, _)| checkpoint.id == id) {
-            Some((_, journal)) => Arc::new(journal.clone()),
+        match self.pieces(id) {
+            Some(journal) => Arc::new(journal),
             None => {
                 let journal = MemoryJournal::new(format!("checkpoint {id}"));
                 journal.refuse(no_such_checkpoint(id));

@@ -14,7 +14,6 @@
 mod destination;
 mod line;
 mod loss;
-mod pieces;
 pub mod remote;
 
 use std::collections::BTreeSet;
@@ -37,7 +36,7 @@ use etcd_state::mvcc::{
     At, ContentHash, HashKv, KeyRange, KvHash, Member, MetaKey, Outcome, Refusal, Restore, Revision, Row, State, apply,
     etcd_row,
 };
-use journal_client::{Description, Journal, JournalIdentity, ReadJournal, Registered};
+use journal_client::{CheckpointWriter, Description, Error, Journal, JournalIdentity, ReadJournal, Registered};
 use proto::{Lineage, Position};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::yield_now;
@@ -335,10 +334,11 @@ impl Content {
         {
             encoder.record(key, &state.record(key).context("a record is missing")?)?;
         }
-        let ((id, mut stream), mut bytes) = (pieces::begin(journal, bytes_max(state)).await?, 0);
+        let id = begin_checkpoint(journal, bytes_max(state)).await?;
+        let mut writer = CheckpointWriter::new(journal.checkpoint(id));
         let mut append = async |pieces: Vec<Bytes>| {
-            bytes += pieces.iter().map(|piece| piece.len() as u64).sum::<u64>();
-            stream.append(pieces).await
+            writer.send(pieces).await?;
+            anyhow::Ok(writer.flush().await?)
         };
         let (mut from, mut done) = (At::default(), Done::default());
         let mut encode = || {
@@ -367,9 +367,27 @@ impl Content {
             ..Manifest::default()
         };
         append(encoder.finish(manifest)?).await?;
-        let (end, hash) = (stream.finish().await?, journal_client::ContentHash(content_hash));
+        let end = writer.finish().await?;
+        let bytes = writer.written_bytes();
+        let hash = journal_client::ContentHash(content_hash);
         let registered = Registered { position, end, bytes, hash, registered_ms: 0, tail_bytes: 0 };
         Ok(journal.finish_checkpoint(id, registered).await?)
+    }
+}
+
+/// Begins a checkpoint of a journal that only this program writes.
+async fn begin_checkpoint(journal: &dyn Journal, bytes_max: u64) -> Result<proto::JournalId, Error> {
+    /// Each attempt waits for a leader, so more failures in a row mean more than an election.
+    const ATTEMPTS: u32 = 5;
+    let mut attempt = 1;
+    let mut replaces = None;
+    loop {
+        match journal.begin_checkpoint(replaces, bytes_max).await {
+            // A request without an answer may have begun a checkpoint, and the next one is then refused.
+            Err(error) if attempt < ATTEMPTS && (attempt > 1 || matches!(error, Error::Unconfirmed(_))) => attempt += 1,
+            begun => return begun,
+        }
+        replaces = journal.describe().await?.checkpoints.iter().find(|it| it.registered.is_none()).map(|it| it.id);
     }
 }
 

@@ -25,7 +25,7 @@ pub mod write;
 
 use std::io;
 
-use journal_client::{AppendError, Error, TailError};
+use journal_client::{Error, PieceError, TailError};
 
 use crate::proposal;
 use crate::snapshot::Closed;
@@ -54,8 +54,8 @@ enum GivenUp {
     Snapshot(#[from] Closed),
     #[error("it cannot be compressed: {0}")]
     Compression(#[from] io::Error),
-    #[error("a piece was not appended: {0}")]
-    Piece(#[from] AppendError),
+    #[error(transparent)]
+    Piece(#[from] PieceError),
     #[error("too few adapters have reported the content hash at its position")]
     Unconfirmed,
     #[error("the adapters have different content hashes at its position")]

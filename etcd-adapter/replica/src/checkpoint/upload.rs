@@ -9,17 +9,15 @@
 //! pipeline fills. The task then waits for all answers, and rests after that wait as it does after a step of work. So
 //! slow disks keep time for clients.
 //!
-//! The pieces must be in the journal in order, each once. An [`Appender`] keeps their order, and [`Upload::write`]
-//! succeeds only if every piece was acknowledged. A piece with an unknown outcome is not sent again, because it may be
-//! in the journal already. The upload fails instead, and the checkpoint is never registered.
+//! The [`CheckpointWriter`] puts each piece into the journal once, in order, also across an election. If it fails, the
+//! checkpoint is never registered.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{FutureExt, StreamExt};
-use journal_client::{Appender, Entry, Journal, TailEntry, Ticket};
+use futures::StreamExt;
+use journal_client::{CheckpointWriter, Journal, TailEntry};
 use parking_lot::Mutex;
 use proto::Position;
 use tokio::time::{Instant, sleep, timeout};
@@ -107,8 +105,7 @@ pub struct Upload {
     journal: Arc<dyn Journal>,
     drive: Drive,
     progress: Arc<Mutex<Progress>>,
-    /// The unanswered pieces, oldest first, each with its length.
-    in_flight: VecDeque<(Ticket, u64)>,
+    writer: CheckpointWriter,
     /// Bytes of the acknowledged pieces.
     pub bytes: u64,
     /// The position after the last piece.
@@ -119,13 +116,13 @@ pub struct Upload {
 
 impl Upload {
     pub fn new(journal: Arc<dyn Journal>, drive: Drive, progress: Arc<Mutex<Progress>>) -> Upload {
-        let (end, rested, logged) = (Position::NONE, Duration::ZERO, Instant::now());
-        Upload { journal, drive, progress, in_flight: VecDeque::new(), bytes: 0, end, rested, logged }
+        let writer = CheckpointWriter::new(journal.clone());
+        let logged = Instant::now();
+        Upload { journal, drive, progress, writer, bytes: 0, end: Position::NONE, rested: Duration::ZERO, logged }
     }
 
     /// Appends all pieces. Returns the content hash of the rows in them.
     pub async fn write(&mut self, mut source: SnapshotPieces) -> Result<u128, GivenUp> {
-        let appender = self.journal.appender().await?;
         loop {
             let began = Instant::now();
             let next = self.drive.run(move || {
@@ -136,25 +133,25 @@ impl Upload {
             (source, encoded) = next.await.ok_or(Closed::Stopped)?;
             let took = began.elapsed();
             let Some(pieces) = encoded? else { break };
-            self.send(&*appender, pieces).await?;
+            self.send(pieces).await?;
             self.rest_after(took).await;
         }
         let SnapshotPieces { encoder, manifest, .. } = source;
-        self.send(&*appender, encoder.finish(manifest)?).await?;
+        self.send(encoder.finish(manifest)?).await?;
         self.drain().await?;
+        self.end = self.writer.finish().await?;
         Ok(manifest.content_hash)
     }
 
     /// Sends pieces. Waits for answers only if the pipeline is full.
-    async fn send(&mut self, appender: &dyn Appender, pieces: Vec<Bytes>) -> Result<(), GivenUp> {
+    async fn send(&mut self, pieces: Vec<Bytes>) -> Result<(), GivenUp> {
         for piece in pieces {
-            while self.take_answer().now_or_never().transpose()? == Some(true) {}
-            if self.in_flight.iter().map(|(_, bytes)| bytes).sum::<u64>() >= IN_FLIGHT_BYTES_MAX {
+            self.writer.take_answers().await?;
+            self.note_progress();
+            if self.writer.in_flight_bytes() >= IN_FLIGHT_BYTES_MAX {
                 self.drain().await?;
             }
-            let bytes = piece.len() as u64;
-            let tickets = appender.append(vec![Entry::new(piece)]).await;
-            self.in_flight.extend(tickets.into_iter().map(|ticket| (ticket, bytes)));
+            self.writer.send(vec![piece]).await?;
         }
         Ok(())
     }
@@ -162,24 +159,19 @@ impl Upload {
     /// Waits until all pieces are acknowledged, and then rests.
     async fn drain(&mut self) -> Result<(), GivenUp> {
         let began = Instant::now();
-        while self.take_answer().await? {}
+        self.writer.flush().await?;
+        self.note_progress();
         self.rest_after(began.elapsed()).await;
         Ok(())
     }
 
-    /// Waits until the oldest unanswered piece is acknowledged. Returns false if there is none. May be cancelled,
-    /// because the piece stays in the list until its answer has come.
-    async fn take_answer(&mut self) -> Result<bool, GivenUp> {
-        let Some((ticket, bytes)) = self.in_flight.front_mut() else { return Ok(false) };
-        self.end = ticket.await?.next();
-        self.bytes += *bytes;
-        self.in_flight.pop_front();
+    fn note_progress(&mut self) {
+        self.bytes = self.writer.written_bytes();
         self.progress.lock().written_bytes = self.bytes;
         if self.logged.elapsed() > LOG_EVERY {
             self.logged = Instant::now();
             tracing::info!(bytes = self.bytes, "writing the checkpoint");
         }
-        Ok(true)
     }
 
     /// Rests after a step of work that took this long.

@@ -298,6 +298,24 @@ async fn a_checkpoint_with_a_revoked_snapshot_is_written_later() {
     until("a retry is registered", async || !registered(&journal).await.is_empty()).await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn an_upload_survives_an_election() {
+    for fate in [Fate::UnknownAndThere, Fate::UnknownAndGone, Fate::Rejected(Reason::NotLeader)] {
+        let journal = MemoryJournal::new("checkpoints");
+        let one = Simulated::start(&journal, "one", Arc::default()).await;
+        one.faulty.hold_at(Step::Piece);
+        one.put("k", 1 << 20).await;
+        until("the first piece is held", async || one.faulty.is_held()).await;
+        let begun = checkpoints(&journal).await[0].id;
+        journal.pieces(begun).expect("it was begun").next(fate);
+        one.faulty.hold(false);
+        until("a checkpoint is registered", async || !registered(&journal).await.is_empty()).await;
+        let checkpoint = checkpoints(&journal).await.remove(0);
+        assert_eq!(checkpoint.id, begun, "{fate:?}");
+        restore(&journal, &checkpoint).await;
+    }
+}
+
 /// The upload of a checkpoint leaves the other half of the time to clients.
 #[tokio::test(start_paused = true)]
 async fn an_upload_uses_slow_disks_for_half_of_the_time() {
