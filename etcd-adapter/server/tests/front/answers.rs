@@ -1,11 +1,10 @@
 //! Tests of the answer memory (the budget for responses), with clients that request large responses and do not read
 //! them.
 
-use std::time::Duration;
-
 use etcd_replica::auth::Credentials;
 use etcd_replica::config::Config;
 use h2::client::SendRequest;
+use local_cluster::{PATIENCE, eventually};
 use prost::Message;
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::range_request::{SortOrder, SortTarget};
@@ -16,11 +15,10 @@ use proto::etcd::{
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
-use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::world::{PATIENCE, World, bytes, config};
+use crate::world::{World, bytes, config};
 
 const MIB: usize = 1 << 20;
 /// The metric of the answer memory in use.
@@ -55,11 +53,11 @@ pub async fn gauge(world: &World, name: &str) -> usize {
 
 /// Returns once this metric is above zero.
 async fn until_nonzero(world: &World, name: &str) {
-    let began = Instant::now();
-    while gauge(world, name).await == 0 {
-        assert!(began.elapsed() < PATIENCE, "{name} stays 0");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    eventually(&format!("{name} rises"), async || gauge(world, name).await > 0).await.unwrap();
+}
+
+async fn until_released(world: &World) {
+    eventually("the answer memory is released", async || gauge(world, ANSWERS).await == 0).await.unwrap();
 }
 
 /// A call whose answer the client does not read. The call stays open until this value is dropped.
@@ -117,28 +115,25 @@ async fn unread_answers_are_bounded_in_memory_and_time() {
         });
     }
     until_nonzero(&world, "adapter_answers_waiting").await;
-    let began = Instant::now();
     let mut kv = world.kv.clone();
     let reader = tokio::spawn(async move { kv.range(everything()).await.map(tonic::Response::into_inner) });
     let (mut most, mut gets) = (0, 0);
-    while !reader.is_finished() {
+    eventually("the reader is answered", async || {
         most = most.max(gauge(&world, ANSWERS).await);
         let small = world.range(RangeRequest { key: bytes("small"), ..Default::default() }).await.unwrap();
         gets += 1;
         assert_eq!(small.count, 1);
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    println!("{most} bytes at most, {gets} small gets, {:?} for the reader", began.elapsed());
+        reader.is_finished()
+    })
+    .await
+    .unwrap();
     assert!((2 * BIG..=BUDGET).contains(&most), "{most}");
     assert!(gets >= 3, "small answers waited behind the large ones: only {gets} arrived meanwhile");
     // The reader is answered, although the clients ahead of it read nothing.
     assert_eq!(reader.await.unwrap().unwrap().kvs.len(), BIG / MIB);
     assert!(gauge(&world, "adapter_answers_lost_total").await > 0);
     drop(unread);
-    while gauge(&world, ANSWERS).await > 0 {
-        assert!(began.elapsed() < PATIENCE, "the answer memory is never released");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    until_released(&world).await;
 }
 
 #[tokio::test]
@@ -224,7 +219,7 @@ async fn answers_as_large_as_the_budget_are_sent_one_at_a_time() {
     for answer in answers {
         assert!(answer.unwrap() > BIG);
     }
-    assert_eq!(gauge(&world, ANSWERS).await, 0);
+    until_released(&world).await;
 }
 
 /// A small request may ask for more data than fits in memory. If such a request killed the adapter, the adapter would
@@ -241,5 +236,5 @@ async fn an_answer_above_the_budget_is_refused_or_streamed() {
         assert!(refused.message().starts_with("grpc: trying to send message larger than max ("), "{refused}");
     }
     assert!(stream(world.kv.clone()).await.unwrap() > BIG);
-    assert_eq!(gauge(&world, ANSWERS).await, 0);
+    until_released(&world).await;
 }

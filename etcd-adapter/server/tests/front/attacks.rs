@@ -1,14 +1,12 @@
 //! One client floods its socket with HTTP/2 frames of one kind, while a second client makes ordinary calls.
 
-use std::time::Duration;
-
 use etcd_http2::frame::{self, PREFACE, Reason, flag, kind, setting};
 use etcd_http2::{fuzz, hpack};
 use etcd_replica::config::Config;
+use local_cluster::eventually;
 use proto::etcd::RangeRequest;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
-use tokio::time::{Instant, sleep, timeout};
 
 use crate::answers::gauge;
 use crate::world::{World, bytes, config};
@@ -94,25 +92,19 @@ async fn no_kind_of_frame_stops_others_or_takes_their_memory() {
     for (kind, frames) in KINDS {
         // Wait until the adapter has noticed that the previous attacker's connection ended, and has released its
         // memory.
-        let released = async {
-            while gauge(&world, HELD).await > PIECE_BYTES {
-                sleep(Duration::from_millis(5)).await
-            }
-        };
-        timeout(Duration::from_secs(10), released).await.unwrap_or_else(|_| panic!("before {kind}: memory stays held"));
-        let began = Instant::now();
-        let attack = tokio::spawn(timeout(Duration::from_secs(60), attack(world.adapter.addresses[0].clone(), frames)));
-        let (mut slowest, mut most) = (Duration::ZERO, 0);
-        while !attack.is_finished() {
-            let asked = Instant::now();
+        let released = async || gauge(&world, HELD).await <= PIECE_BYTES;
+        eventually(&format!("the memory is released before {kind}"), released).await.unwrap();
+        let attack = tokio::spawn(attack(world.adapter.addresses[0].clone(), frames));
+        let mut most = 0;
+        eventually(&format!("the adapter has taken {BYTES} bytes of {kind}"), async || {
             let got = world.range(RangeRequest { key: bytes("k"), ..Default::default() }).await.unwrap();
             assert_eq!(got.count, 1);
-            slowest = slowest.max(asked.elapsed());
             most = most.max(gauge(&world, HELD).await);
-            sleep(Duration::from_millis(5)).await;
-        }
-        println!("{kind}: {slowest:?} for a get, {most} bytes held, {:?}", began.elapsed());
-        attack.await.unwrap().unwrap_or_else(|_| panic!("{kind}: the adapter does not take {BYTES} bytes in a minute"));
+            attack.is_finished()
+        })
+        .await
+        .unwrap();
+        attack.await.unwrap();
         assert!(most <= CONNECTION_BYTES_MAX, "{kind}: one client holds {most} bytes");
     }
 }

@@ -1,27 +1,22 @@
 //! Requests during a drain. These tests check which responses clients get when they must move to another adapter, and
 //! that no write happens twice.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
-use etcd_replica::config::Config;
 use etcd_server::adapter::Adapter;
 use journal_client::MemoryJournal;
+use local_cluster::eventually;
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::{LeaseGrantRequest, PutRequest, RangeRequest};
 use proto::v3lockpb::LockRequest;
 use proto::v3lockpb::lock_client::LockClient;
 use tokio::net::UnixStream;
-use tokio::time::{sleep, timeout};
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::faulty_journal::FaultyJournal;
 use crate::transport::ask;
-use crate::world::{World, bytes, config, from};
-
-const MOMENT: Duration = Duration::from_millis(100);
+use crate::world::{World, bytes, calm, config, from, until_started};
 
 fn connect(adapter: &Adapter) -> Channel {
     Endpoint::from_shared(format!("http://{}", adapter.addresses[0])).unwrap().connect_lazy()
@@ -48,7 +43,7 @@ async fn a_failover_refuses_unsent_requests_and_answers_sent_ones() {
     let (faulty, dir) = (FaultyJournal::wrap(&MemoryJournal::new("away")), tempfile::tempdir().unwrap());
     let args = ["etcd-adapter", "--journal-endpoints=127.0.0.1:1", "--listen-client-urls=http://127.0.0.1:0"];
     let data = ["--advertise-client-urls=http://127.0.0.1:0", "--data-dir", dir.path().to_str().unwrap()];
-    let config = Config::load(args.into_iter().chain(data), BTreeMap::new()).unwrap();
+    let config = calm(args.into_iter().chain(data));
     let mut adapter = Adapter::start_on(config, Some(Arc::new(faulty.clone()))).await.unwrap();
     let kv = KvClient::new(connect(&adapter));
     let put = |key: &str| {
@@ -56,13 +51,14 @@ async fn a_failover_refuses_unsent_requests_and_answers_sent_ones() {
         tokio::spawn(async move { kv.put(PutRequest { key, ..Default::default() }).await })
     };
     put("before").await.unwrap().unwrap();
-    faulty.hold(true);
+    faulty.hold_at_put();
     let sent = put("sent");
-    sleep(MOMENT).await;
+    eventually("the put is sent", async || faulty.is_held()).await.unwrap();
     let not_begun = put("not begun");
+    eventually("the next put waits", async || adapter.shared.replica.proposer.depth().1 > 0).await.unwrap();
     let mut reader = kv.clone();
     let not_read = tokio::spawn(async move { reader.range(read("before")).await });
-    sleep(MOMENT).await;
+    until_started(&adapter, "Range", 1).await;
     adapter.begin_failover();
     for refused in [not_begun.await.unwrap().map(drop), not_read.await.unwrap().map(drop)] {
         let status = refused.unwrap_err();
@@ -93,7 +89,7 @@ async fn clients_return_only_to_an_adapter_that_caught_up() {
     KvClient::new(connect(&standby)).put(PutRequest { key: bytes("seen"), ..Default::default() }).await.unwrap();
     assert!(!own.take_back(true).await, "clients would see an older state");
     faulty.pause_tails(false);
-    assert!(own.take_back(true).await);
+    eventually("the clients return", async || own.take_back(true).await).await.unwrap();
     let seen = RangeRequest { serializable: true, ..read("seen") };
     assert_eq!(KvClient::new(connect(&own)).range(seen).await.unwrap().into_inner().count, 1);
 
@@ -110,12 +106,8 @@ async fn readyz_names_the_trouble_that_keeps_reads_waiting() {
     let adapter = Adapter::start_on(config, Some(Arc::new(faulty.clone()))).await.unwrap();
     let until_reported = async |trouble: &str| {
         let line = format!("[-]linearizable_read failed: {trouble}\n");
-        let reported = async {
-            while !ask(UnixStream::connect(&socket).await.unwrap(), "/readyz").await.contains(&line) {
-                sleep(MOMENT).await;
-            }
-        };
-        timeout(Duration::from_secs(30), reported).await.unwrap_or_else(|_| panic!("/readyz lacks {line}"));
+        let reported = async || ask(UnixStream::connect(&socket).await.unwrap(), "/readyz").await.contains(&line);
+        eventually(&format!("/readyz has {line}"), reported).await.unwrap();
     };
     faulty.hold(true);
     until_reported("no-journal: the journal does not answer").await;
@@ -135,9 +127,7 @@ async fn a_failover_ends_lock_waiters_and_watches_cleanly() {
     let mut lock = LockClient::new(world.channel.clone());
     lock.lock(LockRequest { name: bytes("l"), lease: 1 }).await.unwrap();
     let waits = tokio::spawn(async move { lock.lock(LockRequest { name: bytes("l"), lease: 2 }).await });
-    while world.range(read("l/2")).await.unwrap().count == 0 {
-        sleep(MOMENT).await;
-    }
+    eventually("the second client waits", async || world.range(read("l/2")).await.unwrap().count == 1).await.unwrap();
     // Watch a key that never changes. The failover deletes the waiter's key `l/2`, so a watch on that key might or
     // might not deliver an event before the stream ends.
     let mut watching = world.watch().await;

@@ -1,6 +1,8 @@
 //! A benchmark of watches that start at a past revision. After a failover, a Kubernetes API server reopens all its
 //! watch streams at once in this way.
 
+#![expect(clippy::disallowed_methods, reason = "a benchmark prints times, and asserts none")]
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -79,7 +81,7 @@ async fn reopen(endpoint: Endpoint, kind: usize, revision: i64) -> usize {
     watching.create(request).await;
     let mut events = 0;
     loop {
-        let response = watching.next_within(Duration::from_secs(600)).await;
+        let response = watching.next().await;
         events += response.events.len();
         if response.events.last().is_some_and(|event| event.kv.as_ref().unwrap().key.ends_with(MARKER)) {
             return events;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Method, Request};
+use local_cluster::{PATIENCE, eventually};
 use prost::Message;
 use proto::etcd::{LeaseGrantRequest, PutRequest, RangeRequest, WatchRequest, watch_request::RequestUnion};
 use proto::v3lockpb::LockRequest;
@@ -12,7 +13,7 @@ use proto::v3lockpb::lock_client::LockClient;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
-use crate::world::{PATIENCE, World, bytes, from};
+use crate::world::{World, bytes, from};
 
 /// The HTTP status, the gRPC status code and the gRPC message.
 type Answered = (u16, Option<i32>, String);
@@ -32,7 +33,7 @@ async fn call(world: &World, request: http::request::Builder, body: &[u8], open:
         }
         (head, body.trailers().await.unwrap().unwrap_or_default())
     };
-    let (head, trailers) = timeout(Duration::from_secs(10), ended).await.expect("the call must end");
+    let (head, trailers) = timeout(PATIENCE, ended).await.expect("the call must end");
     let header =
         |name: &str| trailers.get(name).or(head.headers.get(name)).map(|value| value.to_str().unwrap().to_owned());
     let code = header("grpc-status").map(|code| code.parse().unwrap());
@@ -73,13 +74,13 @@ async fn lock_and_watch_calls_end_at_their_deadline() {
     let watch = enveloped(&WatchRequest { request_union: Some(RequestUnion::CreateRequest(from("k", 0))) });
     let ended = call(&world, post("/etcdserverpb.Watch/Watch").header("grpc-timeout", "300m"), &watch, true).await;
     assert_eq!((ended.0, ended.1), (200, Some(4)));
-    assert!(began.elapsed() >= Duration::from_millis(600));
+    #[expect(clippy::disallowed_methods, reason = "a slow machine cannot break a lower bound")]
+    let took = began.elapsed();
+    assert!(took >= Duration::from_millis(600));
     // The lock call that timed out must leave the lock's queue, so its key must disappear.
     let left = RangeRequest { key: bytes("name/"), range_end: bytes("name0"), count_only: true, ..Default::default() };
-    while world.range(left.clone()).await.unwrap().count > 1 {
-        assert!(began.elapsed() < PATIENCE, "the contender's key is never deleted");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    let has_left = async || world.range(left.clone()).await.unwrap().count == 1;
+    eventually("the contender's key is deleted", has_left).await.unwrap();
 }
 
 #[tokio::test]

@@ -7,6 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use etcd_server::adapter::Adapter;
+use local_cluster::PATIENCE;
 use openssl::asn1::Asn1Time;
 use openssl::bn::BigNum;
 use openssl::ec::{EcGroup, EcKey};
@@ -18,7 +19,7 @@ use openssl::ssl::{Ssl, SslContext, SslMethod, SslStream, SslVersion};
 use openssl::x509::extension::{BasicConstraints, ExtendedKeyUsage, KeyUsage, SubjectAlternativeName};
 use openssl::x509::{X509, X509Name};
 
-use crate::world::{PATIENCE, start};
+use crate::world::start;
 
 /// What kind of certificate to make.
 #[derive(Clone, Copy)]

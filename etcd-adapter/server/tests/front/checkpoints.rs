@@ -1,19 +1,20 @@
 //! A checkpoint holds the state at its position, and allows the journal to be trimmed up to there. An adapter cannot
 //! register a bad checkpoint, even if it stops midway or has a wrong state.
 
-use std::collections::BTreeMap;
+#![expect(clippy::disallowed_methods, reason = "the tests that sleep or measure here pause the clock")]
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use etcd_replica::config::Config;
-use etcd_replica::env::{DataDirectory, Drive, Env, InMemory};
+use etcd_replica::env::{DataDirectory, InMemory};
 use etcd_server::adapter::Adapter;
-use etcd_server::front::listen::ClientListener;
 use etcd_state::checkpoint::{Decoder, Item, Manifest, Unreadable};
 use etcd_state::command::{Command, DeleteRange, Put};
 use etcd_state::mvcc::{At, ContentHash, HashKv, Restore, Row, State};
 use futures::StreamExt;
 use journal_client::{Checkpoint, Fate, Journal, MemoryJournal, ReadJournal, Reason, Registered};
+use local_cluster::eventually;
 use proto::Position;
 use proto::etcd::auth_client::AuthClient;
 use proto::etcd::kv_client::KvClient;
@@ -22,23 +23,23 @@ use proto::etcd::maintenance_client::MaintenanceClient;
 use proto::etcd::{
     AuthUserAddRequest, CompactionRequest, DeleteRangeRequest, HashKvRequest, LeaseGrantRequest, PutRequest,
 };
-use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use tonic::transport::{Channel, Endpoint};
 
 use crate::faulty_journal::{FaultyJournal, Step};
 use crate::proposals::report_false_hash;
-use crate::world::{bytes, noise};
+use crate::simulated::Simulated;
+use crate::world::{bytes, calm};
 
 /// With this flag, an adapter writes a checkpoint once the entries since the previous checkpoint amount to 20,000
 /// bytes.
 const TAIL: &str = "--checkpoint-tail-bytes=20000";
 
-fn config(name: &str, dir: &str, more: &[&str]) -> Config {
+fn config(name: &str, dir: &str) -> Config {
     let listen = "http://127.0.0.1:0";
     let args = ["etcd-adapter", "--journal-endpoints=127.0.0.1:1", "--name", name, "--data-dir", dir, TAIL];
     let args = args.into_iter().chain(["--listen-client-urls", listen, "--advertise-client-urls", listen]);
-    Config::load(args.chain(more.iter().copied()), BTreeMap::new()).unwrap()
+    calm(args)
 }
 
 async fn checkpoints(journal: &MemoryJournal) -> Vec<Checkpoint> {
@@ -95,7 +96,7 @@ async fn a_checkpoint_holds_its_position_and_allows_a_trim() {
     let (mut adapters, mut dirs, mut workers) = (Vec::new(), Vec::new(), Vec::new());
     for (name, faulty) in ["one", "two"].into_iter().zip(&faulty_journals) {
         let dir = tempfile::tempdir().unwrap();
-        let config = config(name, &dir.path().display().to_string(), &[]);
+        let config = config(name, &dir.path().display().to_string());
         let config = Config { checkpoint_every: Duration::from_millis(100), ..config };
         let adapter = Adapter::start_on(config, Some(Arc::new(faulty.clone()))).await.unwrap();
         let channel = Endpoint::from_shared(format!("http://{}", adapter.addresses[0])).unwrap().connect_lazy();
@@ -103,17 +104,18 @@ async fn a_checkpoint_holds_its_position_and_allows_a_trim() {
         adapters.push((adapter, channel));
         dirs.push(dir);
     }
-    until("there is a checkpoint", async || !registered(&journal).await.is_empty()).await;
+    eventually("there is a checkpoint", async || !registered(&journal).await.is_empty()).await.unwrap();
     let alice = AuthUserAddRequest { name: "alice".into(), ..Default::default() };
     AuthClient::new(adapters[0].1.clone()).user_add(alice).await.unwrap();
     let revision = adapters[0].0.shared.replica.view.revision() - 20;
     KvClient::new(adapters[0].1.clone()).compact(CompactionRequest { revision, physical: false }).await.unwrap();
     let compacted = journal.check_tail().await.unwrap().tail;
-    until(
+    eventually(
         "there are two checkpoints, the newer from after the compaction",
         async || matches!(registered(&journal).await[..], [_, newer] if newer.position >= compacted),
     )
-    .await;
+    .await
+    .unwrap();
     workers.iter().for_each(|worker| worker.abort());
     // Cut both adapters off from the journal, so that they register no further checkpoint. Only the two newest are
     // kept, so a third would delete the older checkpoint while this test reads it.
@@ -140,60 +142,32 @@ async fn a_checkpoint_holds_its_position_and_allows_a_trim() {
     }
 }
 
-/// An adapter that runs in simulated time and has no sockets. Its store (`kept`) outlives the adapter.
-struct Simulated {
-    adapter: Adapter,
-    faulty: FaultyJournal,
-    kept: Arc<InMemory>,
-}
-
-impl Simulated {
-    async fn start(journal: &MemoryJournal, name: &str, kept: Arc<InMemory>) -> Simulated {
-        let config = config(name, "nowhere", &["--serving-threads=0"]);
-        let listener = ClientListener::given(mpsc::channel(1).1, config.listen_client[0].clone());
-        let env = Env { data_directory: Some(kept.clone()), drive: Drive::Tasks, ..Env::default() };
-        let faulty = FaultyJournal::wrap(journal);
-        let adapter =
-            Adapter::start_in(config, env, Some(Arc::new(faulty.clone())), Some(vec![listener])).await.unwrap();
-        Simulated { adapter, faulty, kept }
-    }
-
-    /// Puts a value that cannot be compressed.
-    async fn put(&self, key: &str, bytes: usize) {
-        let put = Put { key: key.to_owned().into(), value: noise(bytes), ..Default::default() };
-        assert!(self.adapter.shared.replica.proposer.propose(Command::Put(put), None).await.unwrap().result.is_ok());
-    }
-}
-
-/// Waits until a condition holds. The timeout is long because most callers run in simulated time.
-async fn until(what: &str, holds: impl AsyncFn() -> bool) {
-    let began = Instant::now();
-    while !holds().await {
-        assert!(began.elapsed() < Duration::from_secs(1800), "timed out waiting until {what}");
-        sleep(Duration::from_millis(50)).await;
-    }
+async fn simulated(journal: &MemoryJournal, name: &str, kept: Arc<InMemory>) -> Simulated {
+    Simulated::start(journal, name, kept, &[TAIL]).await
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_uploader_may_die_at_any_step() {
     for step in [Step::Begin, Step::Piece, Step::Manifest, Step::Register] {
         let journal = MemoryJournal::new("checkpoints");
-        let one = Simulated::start(&journal, "one", Arc::default()).await;
+        let one = simulated(&journal, "one", Arc::default()).await;
         one.faulty.hold_at(step);
         one.put("k", 30_000).await;
-        until("the first adapter is held", async || one.faulty.is_held()).await;
-        let two = Simulated::start(&journal, "two", Arc::default()).await;
-        until("the second adapter registers", async || !registered(&journal).await.is_empty()).await;
+        eventually("the first adapter is held", async || one.faulty.is_held()).await.unwrap();
+        let two = simulated(&journal, "two", Arc::default()).await;
+        eventually("the second adapter registers", async || !registered(&journal).await.is_empty()).await.unwrap();
         let first = registered(&journal).await;
         let counted = two.adapter.shared.replica.checkpoints.lock().registered;
         assert_eq!((first.len(), counted), (1, 1), "{step:?}");
         // Let the first adapter continue. The journal refuses its next step, because the second adapter's checkpoint
         // has replaced the unfinished one.
         one.faulty.hold(false);
-        until("the upload is given up", async || one.adapter.shared.replica.checkpoints.lock().given_up == 1).await;
+        eventually("the upload is given up", async || one.adapter.shared.replica.checkpoints.lock().given_up == 1)
+            .await
+            .unwrap();
         assert_eq!(registered(&journal).await.first().map(|it| it.hash), first.first().map(|it| it.hash));
         two.put("k", 30_000).await;
-        until("a second checkpoint is registered", async || registered(&journal).await.len() == 2).await;
+        eventually("a second checkpoint is registered", async || registered(&journal).await.len() == 2).await.unwrap();
     }
 }
 
@@ -206,7 +180,7 @@ async fn adapters_that_keep_restarting_replace_an_abandoned_checkpoint() {
     journal.begin_checkpoint(None, 1 << 20).await.unwrap();
     let kept = Arc::<InMemory>::default();
     for _ in 0..2 {
-        let one = Simulated::start(&journal, "one", kept.clone()).await;
+        let one = simulated(&journal, "one", kept.clone()).await;
         one.put("k", 30_000).await;
         sleep(Duration::from_secs(50)).await;
         one.adapter.shutdown().await;
@@ -219,14 +193,14 @@ async fn adapters_that_keep_restarting_replace_an_abandoned_checkpoint() {
 #[tokio::test(start_paused = true)]
 async fn a_disputed_checkpoint_is_not_registered() {
     let journal = MemoryJournal::new("checkpoints");
-    let one = Simulated::start(&journal, "one", Arc::default()).await;
+    let one = simulated(&journal, "one", Arc::default()).await;
     one.put("k", 1).await;
     one.put("k", 2).await;
     let kept = one.kept.clone();
     one.adapter.shutdown().await;
     kept.memory().lose(At::start_of(2));
-    let mut one = Simulated::start(&journal, "one", kept.clone()).await;
-    let two = Simulated::start(&journal, "two", Arc::default()).await;
+    let mut one = simulated(&journal, "one", kept.clone()).await;
+    let two = simulated(&journal, "two", Arc::default()).await;
     two.put("k", 30_000).await;
     let failed = one.adapter.failed().await;
     assert!(failed.to_string().contains("differs from that of other adapters"), "{failed}");
@@ -236,8 +210,8 @@ async fn a_disputed_checkpoint_is_not_registered() {
 
     one.adapter.abandon().await;
     kept.discard().unwrap();
-    let _one = Simulated::start(&journal, "one", kept).await;
-    until("a checkpoint is registered", async || !registered(&journal).await.is_empty()).await;
+    let _one = simulated(&journal, "one", kept).await;
+    eventually("a checkpoint is registered", async || !registered(&journal).await.is_empty()).await.unwrap();
 }
 
 /// A single adapter has no other adapter with which to compare its content hash. So it verifies its checkpoint by
@@ -245,15 +219,15 @@ async fn a_disputed_checkpoint_is_not_registered() {
 #[tokio::test(start_paused = true)]
 async fn a_single_adapter_registers_no_corrupted_checkpoint() {
     let journal = MemoryJournal::new("checkpoints");
-    let one = Simulated::start(&journal, "one", Arc::default()).await;
+    let one = simulated(&journal, "one", Arc::default()).await;
     one.faulty.corrupt_next_piece();
     one.put("k", 30_000).await;
     let given_up = || one.adapter.shared.replica.checkpoints.lock().given_up;
-    until("the attempt ends", async || given_up() > 0 || !registered(&journal).await.is_empty()).await;
+    eventually("the attempt ends", async || given_up() > 0 || !registered(&journal).await.is_empty()).await.unwrap();
     assert!(registered(&journal).await.is_empty());
     let corrupted = checkpoints(&journal).await[0].id;
 
-    until("a retry is registered", async || !registered(&journal).await.is_empty()).await;
+    eventually("a retry is registered", async || !registered(&journal).await.is_empty()).await.unwrap();
     let next = checkpoints(&journal).await.remove(0);
     assert_ne!(next.id, corrupted);
     assert_eq!(ContentHash::of(&restore(&journal, &next).await.0), next.registered.unwrap().hash.0);
@@ -265,51 +239,52 @@ async fn a_single_adapter_registers_no_corrupted_checkpoint() {
 #[tokio::test(start_paused = true)]
 async fn no_checkpoint_is_registered_while_state_hashes_differ() {
     let journal = MemoryJournal::new("checkpoints");
-    let adapters = [
-        Simulated::start(&journal, "one", Arc::default()).await,
-        Simulated::start(&journal, "two", Arc::default()).await,
-    ];
+    let adapters = [simulated(&journal, "one", Arc::default()).await, simulated(&journal, "two", Arc::default()).await];
     // Slow down the upload, so that the false hash below arrives before the upload ends. The upload must still end
     // before the liar, which writes nothing more, is declared gone, because its hash no longer counts after that.
     adapters.iter().for_each(|one| one.faulty.slow_down(Duration::from_secs(1)));
     adapters[0].put("k", 30_000).await;
-    until("a checkpoint is begun", async || !checkpoints(&journal).await.is_empty()).await;
+    eventually("a checkpoint is begun", async || !checkpoints(&journal).await.is_empty()).await.unwrap();
     report_false_hash(&journal, "liar").await;
     let given_up = || adapters.iter().map(|one| one.adapter.shared.replica.checkpoints.lock().given_up).sum::<u64>();
-    until("the attempt ends", async || given_up() > 0 || !registered(&journal).await.is_empty()).await;
+    eventually("the attempt ends", async || given_up() > 0 || !registered(&journal).await.is_empty()).await.unwrap();
     assert!(registered(&journal).await.is_empty());
-    until("a checkpoint is registered after the liar is gone", async || !registered(&journal).await.is_empty()).await;
+    eventually("a checkpoint is registered after the liar is gone", async || !registered(&journal).await.is_empty())
+        .await
+        .unwrap();
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_checkpoint_with_a_revoked_snapshot_is_written_later() {
     let journal = MemoryJournal::new("checkpoints");
-    let one = Simulated::start(&journal, "one", Arc::default()).await;
+    let one = simulated(&journal, "one", Arc::default()).await;
     one.faulty.hold_at(Step::Piece);
     // Write more than the checkpoint task reads from its snapshot of the store at once, so that the task must read
     // again after the snapshot is revoked.
     for n in 0..8 {
         one.put(&format!("k{n}"), 1 << 20).await;
     }
-    until("the first piece is held", async || one.faulty.is_held()).await;
+    eventually("the first piece is held", async || one.faulty.is_held()).await.unwrap();
     assert!(one.adapter.shared.replica.snapshots.revoke_oldest());
     one.faulty.hold(false);
-    until("the upload is given up", async || one.adapter.shared.replica.checkpoints.lock().given_up == 1).await;
-    until("a retry is registered", async || !registered(&journal).await.is_empty()).await;
+    eventually("the upload is given up", async || one.adapter.shared.replica.checkpoints.lock().given_up == 1)
+        .await
+        .unwrap();
+    eventually("a retry is registered", async || !registered(&journal).await.is_empty()).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_upload_survives_an_election() {
     for fate in [Fate::UnknownAndThere, Fate::UnknownAndGone, Fate::Rejected(Reason::NotLeader)] {
         let journal = MemoryJournal::new("checkpoints");
-        let one = Simulated::start(&journal, "one", Arc::default()).await;
+        let one = simulated(&journal, "one", Arc::default()).await;
         one.faulty.hold_at(Step::Piece);
         one.put("k", 1 << 20).await;
-        until("the first piece is held", async || one.faulty.is_held()).await;
+        eventually("the first piece is held", async || one.faulty.is_held()).await.unwrap();
         let begun = checkpoints(&journal).await[0].id;
         journal.pieces(begun).expect("it was begun").next(fate);
         one.faulty.hold(false);
-        until("a checkpoint is registered", async || !registered(&journal).await.is_empty()).await;
+        eventually("a checkpoint is registered", async || !registered(&journal).await.is_empty()).await.unwrap();
         let checkpoint = checkpoints(&journal).await.remove(0);
         assert_eq!(checkpoint.id, begun, "{fate:?}");
         restore(&journal, &checkpoint).await;
@@ -333,16 +308,16 @@ async fn an_upload_does_not_wait_a_round_trip_for_each_piece() {
 /// time.
 async fn upload_share(piece: Duration, delay: fn(&FaultyJournal, Duration)) -> f64 {
     let journal = MemoryJournal::new("checkpoints");
-    let one = Simulated::start(&journal, "one", Arc::default()).await;
+    let one = simulated(&journal, "one", Arc::default()).await;
     delay(&one.faulty, piece);
     one.faulty.hold_at(Step::Piece);
     for n in 0..8 {
         one.put(&format!("k{n}"), 1 << 20).await;
     }
-    until("the first piece is held", async || one.faulty.is_held()).await;
+    eventually("the first piece is held", async || one.faulty.is_held()).await.unwrap();
     let began = Instant::now();
     one.faulty.hold(false);
-    until("the checkpoint is registered", async || !registered(&journal).await.is_empty()).await;
+    eventually("the checkpoint is registered", async || !registered(&journal).await.is_empty()).await.unwrap();
     let pieces = (registered(&journal).await[0].end.0 - 1) as u32;
     (piece * pieces).as_secs_f64() / began.elapsed().as_secs_f64()
 }
@@ -351,12 +326,12 @@ async fn upload_share(piece: Duration, delay: fn(&FaultyJournal, Duration)) -> f
 #[tokio::test(start_paused = true)]
 async fn a_full_journal_is_trimmed_once_data_is_deleted() {
     let journal = MemoryJournal::new("checkpoints");
-    let one = Simulated::start(&journal, "one", Arc::default()).await;
+    let one = simulated(&journal, "one", Arc::default()).await;
     let shared = &one.adapter.shared;
     for n in 0..3 {
         one.put(&format!("k{n}"), 1 << 20).await;
     }
-    until("there is a checkpoint", async || !registered(&journal).await.is_empty()).await;
+    eventually("there is a checkpoint", async || !registered(&journal).await.is_empty()).await.unwrap();
     let checkpoints_after_refusals = async || {
         for _ in 0..5 {
             journal.next(Fate::Rejected(Reason::OutOfSpace));
@@ -381,7 +356,7 @@ async fn a_full_journal_is_trimmed_once_data_is_deleted() {
 async fn an_idle_cluster_does_not_grow() {
     const HOURS: u64 = 3;
     let journal = MemoryJournal::new("checkpoints");
-    let _one = Simulated::start(&journal, "one", Arc::default()).await;
+    let _one = simulated(&journal, "one", Arc::default()).await;
     let mut most = 0;
     for _ in 0..HOURS * 60 {
         sleep(Duration::from_secs(60)).await;

@@ -1,6 +1,5 @@
 //! Cold starts: if the journal has been trimmed, an adapter without a usable store starts from a checkpoint.
 
-use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::path::Path;
 use std::sync::Arc;
@@ -11,6 +10,7 @@ use etcd_replica::env::{Env, WallClock};
 use etcd_server::adapter::Adapter;
 use etcd_state::command::{Command, EntryBody, Hello, Put, StatusReport, encode};
 use journal_client::{Entry, Journal, MemoryJournal, ReadJournal};
+use local_cluster::{PATIENCE, eventually};
 use proto::Position;
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::lease_client::LeaseClient;
@@ -25,21 +25,19 @@ use tonic::transport::{Channel, Endpoint};
 use crate::checkpoint::Checkpoints;
 use crate::faulty_journal::FaultyJournal;
 use crate::transport::ask_http1;
-use crate::world::{Watching, bytes, from};
-
-const TIMEOUT: Duration = Duration::from_secs(20);
+use crate::world::{Watching, bytes, calm, from};
 
 fn config(dir: &Path, name: &str) -> Config {
     let data = dir.display().to_string();
     let listen = "http://127.0.0.1:0";
     let args = ["etcd-adapter", "--journal-endpoints=127.0.0.1:1", "--data-dir", &data, "--name", name];
     let args = args.into_iter().chain(["--listen-client-urls", listen, "--advertise-client-urls", listen]);
-    Config::load(args, BTreeMap::new()).unwrap()
+    calm(args)
 }
 
 pub async fn start(faulty: &FaultyJournal, dir: &Path, name: &str) -> (Adapter, Channel) {
     let started = Adapter::start_on(config(dir, name), Some(Arc::new(faulty.clone())));
-    let adapter = timeout(TIMEOUT, started).await.expect("the adapter must start").unwrap();
+    let adapter = timeout(PATIENCE, started).await.expect("the adapter must start").unwrap();
     let channel = Endpoint::from_shared(format!("http://{}", adapter.addresses[0])).unwrap().connect_lazy();
     (adapter, channel)
 }
@@ -134,7 +132,7 @@ async fn a_running_adapter_reloads_after_a_trim_gap() {
     // delivers the run.
     lagging.silence_tails();
     lagging.pause_tails(false);
-    let error = timeout(TIMEOUT, other.failed()).await.expect("the adapter must detect the gap");
+    let error = timeout(PATIENCE, other.failed()).await.expect("the adapter must detect the gap");
     other.replace_store(&config(dirs[1].path(), "other"), error).await.expect("the store must be replaced");
     let (_other, second) = start(&lagging, dirs[1].path(), "other").await;
     assert_eq!(get(&second, "k").await.unwrap(), "3");
@@ -153,9 +151,11 @@ async fn a_replay_that_meets_a_gap_restarts_from_a_checkpoint() {
     lagging.pause_tails(true);
     let faulty = lagging.clone();
     let starting = tokio::spawn(async move { start(&faulty, &dir, "other").await });
-    while !dirs[1].path().join("store.new").exists() {
-        sleep(Duration::from_millis(10)).await;
-    }
+    eventually("the load begins", async || dirs[1].path().join("store.new").exists()).await.unwrap();
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "lets the start get further, but the result must be the same without it"
+    )]
     sleep(Duration::from_millis(200)).await;
     for value in ["1", "2", "3"] {
         put(&first, "k", value, 0).await;
@@ -185,12 +185,8 @@ async fn an_adapter_starts_and_serves_reads_on_a_full_journal() {
     let refused = KvClient::new(channel.clone()).put(refused).await.unwrap_err();
     assert_eq!(refused.message(), "etcdserver: mvcc: database space exceeded");
     faulty.set_full(false);
-    let written = async {
-        while KvClient::new(channel.clone()).put(PutRequest { key: bytes("k"), ..Default::default() }).await.is_err() {
-            sleep(Duration::from_millis(50)).await;
-        }
-    };
-    timeout(TIMEOUT, written).await.expect("puts must succeed once there is space");
+    let put = PutRequest { key: bytes("k"), ..Default::default() };
+    eventually("a put succeeds", async || KvClient::new(channel.clone()).put(put.clone()).await).await.unwrap();
 }
 
 /// A replay is disputed if its state hashes differ from those in the journal's status reports, and the adapter then
@@ -237,7 +233,7 @@ async fn a_checkpoint_beyond_a_disputed_entry_ends_the_dispute() {
     let mut starting = Box::pin(Adapter::start_on(config, Some(Arc::new(faulty))));
     timeout(Duration::from_secs(1), &mut starting).await.map(drop).expect_err("a disputed replay must wait");
     Checkpoints::of(&journal).await.register().await;
-    timeout(TIMEOUT, starting).await.expect("the adapter must start").unwrap();
+    timeout(PATIENCE, starting).await.expect("the adapter must start").unwrap();
 }
 
 #[tokio::test]

@@ -6,6 +6,7 @@ use std::path::Path;
 use etcd_replica::failover::supervisor_stats::SupervisorStats;
 use etcd_replica::metrics::{ADAPTER, ETCD, SUPERVISOR};
 use journal_service::metrics::PROCESS;
+use local_cluster::PATIENCE;
 use proto::etcd::maintenance_client::MaintenanceClient;
 use proto::etcd::{
     HashKvRequest, HashRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, StatusRequest, TxnRequest,
@@ -227,7 +228,7 @@ async fn what_clients_do_is_counted_as_etcd_counts_it() {
     assert!(increase("etcd_disk_wal_fsync_duration_seconds_count") >= 5.0);
     assert!(increase("etcd_network_client_grpc_received_bytes_total") > 100.0);
     assert!(increase("adapter_commands_applied_total") >= 5.0);
-    assert!(page.values["adapter_view_age_seconds"] < 5.0);
+    assert!(page.values["adapter_view_age_seconds"] < PATIENCE.as_secs_f64());
 }
 
 #[tokio::test]

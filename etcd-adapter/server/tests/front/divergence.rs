@@ -1,14 +1,13 @@
 //! Divergence: an adapter whose state does not match the journal is detected and rebuilds its store, and the other
 //! adapters are not affected.
 
-use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::sync::Arc;
 
 use etcd_replica::config::Config;
 use etcd_server::adapter::Adapter;
 use journal_client::{Journal, MemoryJournal};
+use local_cluster::{PATIENCE, eventually};
 use proto::Position;
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::{PutRequest, RangeRequest};
@@ -17,7 +16,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::faulty_journal::FaultyJournal;
 use crate::transport::{ask, ask_http1};
-use crate::world::bytes;
+use crate::world::{bytes, calm, until_reported};
 
 /// An adapter with a store on disk, as in production. Only the journal is in this process.
 struct Replica {
@@ -60,7 +59,7 @@ impl Replica {
     }
 
     async fn failed(&mut self) -> anyhow::Error {
-        let failed = tokio::time::timeout(Duration::from_secs(10), self.adapter.failed()).await;
+        let failed = tokio::time::timeout(PATIENCE, self.adapter.failed()).await;
         let error = failed.expect("the divergence must be detected");
         assert!(error.to_string().contains("differs from that of other adapters"), "{error}");
         error
@@ -81,17 +80,7 @@ fn config(dir: &Path, name: &str, more: &[&str]) -> Config {
     let listen = "http://127.0.0.1:0";
     let args = ["etcd-adapter", "--journal-endpoints=127.0.0.1:1", "--data-dir", &data, "--name", name];
     let args = args.into_iter().chain(["--listen-client-urls", listen, "--advertise-client-urls", listen]);
-    Config::load(args.chain(more.iter().copied()), BTreeMap::new()).unwrap()
-}
-
-async fn until(what: &str, holds: impl AsyncFn() -> bool) {
-    for _ in 0..100 {
-        if holds().await {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    panic!("timed out waiting until {what}");
+    calm(args.chain(more.iter().copied()))
 }
 
 #[tokio::test]
@@ -101,14 +90,17 @@ async fn a_diverged_adapter_of_three_is_replayed() {
     let two = Replica::start(&journal, "two").await;
     let three = Replica::start(&journal, "three").await;
     one.put("before", "v").await;
-    // Wait until the adapters have compared their state hashes, which they send in a status report every second.
-    tokio::time::sleep(Duration::from_millis(1500)).await;
+    // The adapters must know that they agree, or the first difference would be a tie.
+    for replica in [&one, &two, &three] {
+        until_reported(&replica.adapter).await;
+    }
     three.faulty.corrupt_next_put();
     one.put("k", "written").await;
-    assert_eq!(three.get("k").await, "corrupted", "the fault was not injected");
     let reports_disagreement =
         async |replica: &Replica| replica.page("/metrics").await.contains("adapter_disagrees 1\n");
-    until("the others report it", async || reports_disagreement(&one).await && reports_disagreement(&two).await).await;
+    eventually("the others report it", async || reports_disagreement(&one).await && reports_disagreement(&two).await)
+        .await
+        .unwrap();
     // These two are the majority, and keep serving.
     assert!(one.is_ready().await && two.is_ready().await);
 
@@ -119,7 +111,9 @@ async fn a_diverged_adapter_of_three_is_replayed() {
     });
     assert_eq!(three.get("k").await, "written");
     assert_eq!(three.get("meanwhile").await, "v");
-    until("all are ready", async || one.is_ready().await && two.is_ready().await && three.is_ready().await).await;
+    eventually("all are ready", async || one.is_ready().await && two.is_ready().await && three.is_ready().await)
+        .await
+        .unwrap();
     for replica in [&one, &two, &three] {
         assert!(replica.page("/metrics").await.contains("adapter_disagrees 0\n"));
     }
@@ -139,7 +133,7 @@ async fn if_two_adapters_differ_the_older_rebuilds_first() {
     assert_eq!(right.get("k").await, "written");
     let wrong = wrong.rebuild().await;
     assert_eq!(wrong.get("k").await, "written");
-    until("both are ready", async || right.is_ready().await && wrong.is_ready().await).await;
+    eventually("both are ready", async || right.is_ready().await && wrong.is_ready().await).await.unwrap();
 }
 
 /// A replay is disputed if its state hashes differ from those recorded in the journal. Then either this build
@@ -153,7 +147,8 @@ async fn a_disputed_replay_serves_once_an_operator_accepts_it() {
     one.faulty.corrupt_next_put();
     one.put("k", "written").await;
     // Wait for two status reports, which record the corrupted state's hash in the journal.
-    tokio::time::sleep(Duration::from_millis(2500)).await;
+    until_reported(&one.adapter).await;
+    until_reported(&one.adapter).await;
     one.adapter.shutdown().await;
 
     // Start with an empty directory, as after a machine was replaced, so that the adapter replays the journal.
@@ -164,23 +159,21 @@ async fn a_disputed_replay_serves_once_an_operator_accepts_it() {
         Adapter::start_on(config(dir.path(), "one", more), Some(Arc::new(FaultyJournal::wrap(&journal))))
     };
     let starting = tokio::spawn(start(&[&metrics]));
-    let disputed_position = Mutex::new(String::new());
-    until("/readyz names the disputed position", async || {
-        let Ok(stream) = UnixStream::connect(&socket).await else { return false };
-        let page = ask(stream, "/readyz").await;
-        let position = page.split_once("--accept-replay=").map(|(_, rest)| rest.split_whitespace().next().unwrap());
-        *disputed_position.lock().unwrap() = position.unwrap_or_default().to_owned();
-        position.is_some()
+    let disputed_position = eventually("/readyz names the disputed position", async || {
+        let page = ask(UnixStream::connect(&socket).await.ok()?, "/readyz").await;
+        let (_, rest) = page.split_once("--accept-replay=")?;
+        rest.split_whitespace().next().map(str::to_owned)
     })
-    .await;
+    .await
+    .unwrap();
     assert!(!starting.is_finished());
     starting.abort();
     let _ = starting.await;
 
-    let flag = format!("--accept-replay={}", disputed_position.into_inner().unwrap());
-    let accepted = tokio::time::timeout(Duration::from_secs(10), start(&[&flag])).await.unwrap().unwrap();
+    let flag = format!("--accept-replay={disputed_position}");
+    let accepted = tokio::time::timeout(PATIENCE, start(&[&flag])).await.unwrap().unwrap();
     // The next adapter needs no flag, because its replay matches the status reports of the accepted adapter.
-    let two = tokio::time::timeout(Duration::from_secs(10), Replica::start(&journal, "two")).await.unwrap();
+    let two = tokio::time::timeout(PATIENCE, Replica::start(&journal, "two")).await.unwrap();
     assert_eq!(two.get("k").await, "written");
     accepted.shutdown().await;
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use local_cluster::PATIENCE;
 use proto::v3electionpb::election_client::ElectionClient;
 use proto::v3electionpb::*;
 use tonic::Streaming;
@@ -17,12 +18,13 @@ async fn tail_checks_in_a_second(world: &World) -> u64 {
         value.unwrap().parse::<u64>().unwrap()
     };
     let before = count().await;
+    #[expect(clippy::disallowed_methods, reason = "counts what happens in a time without calls")]
     tokio::time::sleep(Duration::from_secs(1)).await;
     count().await - before
 }
 
 async fn next_value(observed: &mut Streaming<LeaderResponse>) -> bytes::Bytes {
-    let next = tokio::time::timeout(Duration::from_secs(5), observed.message()).await;
+    let next = tokio::time::timeout(PATIENCE, observed.message()).await;
     next.expect("one more leader").unwrap().expect("the stream must stay open").kv.unwrap().value
 }
 

@@ -25,6 +25,8 @@ pub struct FaultyJournal {
     journal: Arc<dyn Journal>,
     /// All traffic is held once the adapter reaches this step of a checkpoint.
     holds_at: Arc<Mutex<Option<Step>>>,
+    /// All traffic is held once the adapter sends its next put.
+    holds_at_put: Arc<AtomicBool>,
     /// How long the nodes' disks take to write a piece of a checkpoint.
     piece_takes: Arc<Mutex<Duration>>,
     /// How long the answer to a piece travels after the piece is written.
@@ -66,6 +68,7 @@ impl FaultyJournal {
         FaultyJournal {
             journal: Arc::new(journal.clone()),
             holds_at: Arc::default(),
+            holds_at_put: Arc::default(),
             piece_takes: Arc::default(),
             round_trip: Arc::default(),
             has_pieces: false,
@@ -125,6 +128,11 @@ impl FaultyJournal {
         *self.holds_at.lock() = Some(step);
     }
 
+    /// Holds all traffic as soon as this adapter sends an entry with a put. That entry is held too.
+    pub fn hold_at_put(&self) {
+        self.holds_at_put.store(true, Ordering::SeqCst);
+    }
+
     pub fn slow_down(&self, piece_takes: Duration) {
         *self.piece_takes.lock() = piece_takes;
     }
@@ -133,7 +141,7 @@ impl FaultyJournal {
         *self.round_trip.lock() = round_trip;
     }
 
-    /// Whether traffic is held. After `hold_at`, this shows that the adapter has reached the given step.
+    /// Whether traffic is held. After `hold_at` or `hold_at_put`, this shows that the adapter has got that far.
     pub fn is_held(&self) -> bool {
         *self.held.borrow()
     }
@@ -288,6 +296,11 @@ impl Appender for Pieces {
     }
 }
 
+fn has_put(entry: &Entry) -> bool {
+    let is_put = |command: &Command| matches!(command, Command::Put(_));
+    decode(entry.payload.clone()).is_ok_and(|body| body.commands.iter().any(is_put))
+}
+
 struct Stream {
     faulty: FaultyJournal,
     inner: Box<dyn Appender>,
@@ -296,6 +309,10 @@ struct Stream {
 #[async_trait]
 impl Appender for Stream {
     async fn append(&self, entries: Vec<Entry>) -> Vec<Ticket> {
+        if self.faulty.holds_at_put.load(Ordering::SeqCst) && entries.iter().any(has_put) {
+            self.faulty.holds_at_put.store(false, Ordering::SeqCst);
+            self.faulty.hold(true);
+        }
         self.faulty.wait_while_held().await;
         if self.faulty.full.load(Ordering::SeqCst) {
             let refused = || AppendError::Rejected(Refusal::new(Reason::OutOfSpace, "the disks are full"));

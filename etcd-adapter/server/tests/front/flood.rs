@@ -3,13 +3,14 @@
 use std::future::poll_fn;
 
 use bytes::{Buf, Bytes, BytesMut};
+use local_cluster::PATIENCE;
 use prost::Message;
 use proto::etcd::watch_request::RequestUnion;
 use proto::etcd::{WatchProgressRequest, WatchRequest, WatchResponse};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
-use crate::world::{PATIENCE, World, from};
+use crate::world::{World, from};
 
 fn enveloped(union: RequestUnion) -> Vec<u8> {
     let message = WatchRequest { request_union: Some(union) }.encode_to_vec();
@@ -65,11 +66,11 @@ async fn w_15_events_arrive_while_requests_for_progress_never_end() {
         }
     });
     let (mut covered, mut progress_count, mut events) = (0, 0u64, 0);
-    let began = Instant::now();
+    let deadline = Instant::now() + PATIENCE;
     while progress_count < 10_000 || events < 20 {
         let revision = world.put("k", "1").await;
         loop {
-            assert!(began.elapsed() < PATIENCE, "only {events} events beside {progress_count} progress responses");
+            assert!(Instant::now() < deadline, "only {events} events beside {progress_count} progress responses");
             let response = responses.next().await;
             let header = response.header.unwrap().revision;
             assert!(header >= covered, "progress went back");

@@ -1,13 +1,13 @@
 //! Learners: a member that was added as a learner refuses most client calls until it is promoted, even if it has caught
 //! up. Clients, probes and kubeadm see the same behaviour as with etcd.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcd_replica::config::Config;
 use etcd_server::adapter::Adapter;
+use etcd_state::mvcc::Producer;
 use journal_client::MemoryJournal;
+use local_cluster::{PATIENCE, eventually};
 use proto::etcd::auth_client::AuthClient;
 use proto::etcd::cluster_client::ClusterClient;
 use proto::etcd::kv_client::KvClient;
@@ -25,7 +25,7 @@ use tonic::{Code, Status};
 
 use crate::faulty_journal::FaultyJournal;
 use crate::transport::ask_http1;
-use crate::world::{Watching, bytes};
+use crate::world::{Watching, bytes, calm};
 
 const REFUSED: &str = "etcdserver: rpc not supported for learner";
 const NOT_IN_SYNC: &str = "etcdserver: can only promote a learner member which is in sync with leader";
@@ -45,7 +45,7 @@ impl Node {
             (format!("--initial-advertise-peer-urls={peer_url}"), format!("--initial-cluster-state={state}"));
         let args = ["etcd-adapter", "--ephemeral", "--name", name, &peer, &state, &cluster];
         let args = args.into_iter().chain(["--listen-client-urls", listen, "--advertise-client-urls", listen]);
-        let config = Config::load(args, BTreeMap::new()).unwrap();
+        let config = calm(args);
         let adapter = Adapter::start_on(config, Some(Arc::new(faulty.clone()))).await.unwrap();
         let channel = Endpoint::from_shared(format!("http://{}", adapter.addresses[0])).unwrap().connect_lazy();
         Node { adapter, channel }
@@ -60,6 +60,12 @@ impl Node {
         self.cluster().member_list(request).await.unwrap().into_inner().members
     }
 
+    /// What this adapter knows of the process of a member that runs.
+    fn producer_of(&self, id: u64) -> Producer {
+        let view = &self.adapter.shared.replica.view;
+        view.with_state(|state| state.producer(state.member(id)?.producer?).cloned()).unwrap()
+    }
+
     async fn add_learner(&self) -> Member {
         let request = MemberAddRequest { peer_ur_ls: vec![PEER_URL.into()], is_learner: true };
         self.cluster().member_add(request).await.unwrap().into_inner().member.unwrap()
@@ -71,14 +77,14 @@ impl Node {
 
     /// Retries the promotion as kubeadm does.
     async fn promote_in_time(&self, id: u64) -> Vec<Member> {
-        for _ in 0..40 {
-            match self.promote(id).await {
-                Ok(members) => return members,
-                Err(status) => assert_eq!((status.code(), status.message()), (Code::FailedPrecondition, NOT_IN_SYNC)),
+        let promoted = async || {
+            let answer = self.promote(id).await;
+            if let Err(status) = &answer {
+                assert_eq!((status.code(), status.message()), (Code::FailedPrecondition, NOT_IN_SYNC));
             }
-            tokio::time::sleep(Duration::from_millis(250)).await;
-        }
-        panic!("the learner is never in sync");
+            answer
+        };
+        eventually("the learner is in sync", promoted).await.unwrap()
     }
 
     async fn put(&self, key: &str, value: &str) -> Result<(), Status> {
@@ -97,7 +103,7 @@ impl Node {
 
     /// Waits until the adapter exits by itself, and returns its error.
     async fn ended(mut self) -> String {
-        let ended = tokio::time::timeout(Duration::from_secs(5), self.adapter.failed()).await;
+        let ended = tokio::time::timeout(PATIENCE, self.adapter.failed()).await;
         ended.expect("the adapter must exit").to_string()
     }
 
@@ -198,12 +204,7 @@ async fn cl_5_6_kubeadm_joins_a_member_as_a_learner_and_promotes_it() {
     let again = one.promote(added.id).await.unwrap_err();
     assert_eq!(again.message(), "etcdserver: can only promote a learner member");
     // Wait, because the member learns of its promotion only when it applies that entry of the journal.
-    for _ in 0..50 {
-        if two.probe("/readyz").await.0 {
-            break;
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    eventually("the promoted member is ready", async || two.probe("/readyz").await.0).await.unwrap();
     for path in ["/livez", "/readyz", "/readyz/non_learner", "/health"] {
         assert!(two.probe(path).await.0, "{path}");
     }
@@ -281,12 +282,15 @@ async fn only_members_added_as_learners_are_learners() {
 async fn cl_3_a_learner_that_stopped_is_not_promoted() {
     let journal = MemoryJournal::new("learners");
     let (one, learner, added) = with_learner(&journal).await;
-    // Wait until the learner has reported that it is ready.
-    tokio::time::sleep(Duration::from_secs(2)).await;
+    one.adapter.shared.confirm().await.unwrap();
+    let is_ready = async || one.producer_of(added.id).status_report.is_some_and(|report| report.ready);
+    eventually("the learner reports that it is ready", is_ready).await.unwrap();
+    let producer = learner.adapter.shared.replica.proposer.producer().unwrap();
     learner.adapter.abandon().await;
     // Wait for some seconds, but not until the learner is declared gone. Its last status report still says "ready", so
     // only its silence can prevent the promotion.
-    tokio::time::sleep(Duration::from_secs(5)).await;
+    let silent_for = || one.adapter.shared.replica.leases.lock().silent_for(producer);
+    eventually("the learner is silent", async || silent_for() > Some(Duration::from_secs(4))).await.unwrap();
     let lines: Vec<_> = one.members().await.into_iter().map(|m| m.name).collect();
     assert!(lines.contains(&"two".to_owned()), "{lines:?}");
     let refused = one.promote(added.id).await.unwrap_err();
@@ -305,7 +309,8 @@ async fn cl_3_a_learner_that_lags_is_promoted_once_it_has_caught_up() {
     for number in 0..1500 {
         one.put("k", &number.to_string()).await.unwrap();
     }
-    tokio::time::sleep(Duration::from_millis(1500)).await;
+    let written = one.adapter.shared.replica.view.applied();
+    eventually("the learner reports its lag", async || one.producer_of(added.id).last_entry >= written).await.unwrap();
     let refused = one.promote(added.id).await.unwrap_err();
     assert_eq!((refused.code(), refused.message()), (Code::FailedPrecondition, NOT_IN_SYNC));
     faulty.pause_tails(false);

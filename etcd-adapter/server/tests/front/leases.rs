@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use etcd_server::adapter::Adapter;
 use journal_client::{MemoryJournal, ReadJournal};
+use local_cluster::eventually;
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::lease_client::LeaseClient;
 use proto::etcd::*;
@@ -15,15 +16,16 @@ use tonic::Code;
 use tonic::transport::Endpoint;
 
 use crate::faulty_journal::FaultyJournal;
+use crate::transport::ask_http1;
 use crate::world::{World, bytes, config};
 
 async fn grant(world: &mut World, id: i64, ttl: i64) -> LeaseGrantResponse {
     world.lease.lease_grant(LeaseGrantRequest { id, ttl }).await.unwrap().into_inner()
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn ls_1_grants_are_bounded_and_ids_unique() {
-    let mut world = World::new().await;
+    let mut world = World::simulated(&[]).await;
     assert_eq!(grant(&mut world, 7, 0).await.ttl, 2, "the least TTL is derived from the election timeout");
     assert!(grant(&mut world, 0, 100).await.id > 0);
     assert_eq!(grant(&mut world, -5, 100).await.id, -5);
@@ -67,7 +69,12 @@ async fn renewals_of_one_stream_are_batched_and_keep_their_order() {
     for id in 1..=100 {
         requests.send(LeaseKeepAliveRequest { id }).await.unwrap();
     }
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    let has_all = async || {
+        let page = ask_http1(&adapter.addresses[0], "/metrics").await;
+        let metric = "grpc_server_msg_received_total{grpc_method=\"LeaseKeepAlive\"";
+        page.lines().any(|line| line.starts_with(metric) && line.ends_with(" 100"))
+    };
+    eventually("the adapter has read all renewals", has_all).await.unwrap();
     faulty.hold(false);
     for id in 1..=100 {
         let answer = answers.message().await.unwrap().unwrap();
@@ -108,9 +115,9 @@ async fn a_renewal_refused_by_backpressure_gets_unavailable() {
     assert_eq!((refused.code(), refused.message()), (Code::Unavailable, "etcdserver: too many renewals wait"));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn ls_5_time_to_live_of_an_existing_and_a_missing_lease() {
-    let mut world = World::new().await;
+    let mut world = World::simulated(&[]).await;
     grant(&mut world, 7, 60).await;
     let put = PutRequest { key: bytes("leased"), lease: 7, ..Default::default() };
     world.kv.put(put).await.unwrap();
@@ -122,9 +129,10 @@ async fn ls_5_time_to_live_of_an_existing_and_a_missing_lease() {
     assert_eq!((none.ttl, none.granted_ttl, none.id), (-1, 0, 8));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
+#[expect(clippy::disallowed_methods, reason = "the clock is paused")]
 async fn ls_7_8_keys_end_with_their_lease_in_one_revision() {
-    let mut world = World::new().await;
+    let mut world = World::simulated(&[]).await;
     grant(&mut world, 7, 2).await;
     let mut watching = world.watch().await;
     watching.create(crate::world::from("l/", 0)).await;

@@ -1,20 +1,18 @@
 //! etcd's Lock and Election services, as waiting clients see them.
 
-use std::time::Duration;
-
+use local_cluster::eventually;
 use proto::etcd::{LeaseGrantRequest, RangeRequest};
 use proto::v3electionpb::election_client::ElectionClient;
 use proto::v3electionpb::{CampaignRequest, ResignRequest};
 use proto::v3lockpb::lock_client::LockClient;
 use proto::v3lockpb::{LockRequest, UnlockRequest};
-use tokio::time::Instant;
 use tonic::Code;
 
-use crate::world::{PATIENCE, World, bytes};
+use crate::world::{World, bytes};
 
 /// An adapter with two leases. Lease 1 outlasts the test. Lease 2 expires soon, because no client renews it.
 async fn world() -> World {
-    let mut world = World::new().await;
+    let mut world = World::simulated(&[]).await;
     for (id, ttl) in [(1, 600), (2, 2)] {
         world.lease.lease_grant(LeaseGrantRequest { id, ttl }).await.unwrap();
     }
@@ -23,18 +21,15 @@ async fn world() -> World {
 
 /// Waits until the key exists, and then until it is deleted.
 async fn until_created_and_deleted(world: &mut World, key: &str) {
-    let began = Instant::now();
     let read = RangeRequest { key: bytes(key), ..Default::default() };
     for count in [1, 0] {
-        while world.range(read.clone()).await.unwrap().count != count {
-            assert!(began.elapsed() < PATIENCE, "the count of {key} never becomes {count}");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        let has_count = async || world.range(read.clone()).await.unwrap().count == count;
+        eventually(&format!("the count of {key} is {count}"), has_count).await.unwrap();
     }
 }
 
 /// As in etcd, the waiting client learns that its lease has expired only when its turn comes.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_lock_waiter_whose_lease_ends_gets_an_error() {
     let mut world = world().await;
     let mut lock = LockClient::new(world.channel.clone());
@@ -51,7 +46,7 @@ async fn a_lock_waiter_whose_lease_ends_gets_an_error() {
 
 /// As in etcd, the campaign succeeds without a check of the lease. The client learns that its lease has expired only
 /// from its first request as the leader.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_campaign_whose_lease_ends_gets_etcds_answer() {
     let mut world = world().await;
     let mut election = ElectionClient::new(world.channel.clone());

@@ -1,14 +1,13 @@
 //! Commands that take long must block neither the process nor other clients.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use etcd_replica::config::Config;
 use etcd_replica::env::{Env, InMemory};
 use etcd_server::adapter::Adapter;
 use etcd_server::api::status::TOO_MANY_KEYS;
 use journal_client::MemoryJournal;
+use local_cluster::PATIENCE;
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::lease_client::LeaseClient;
 use proto::etcd::request_op::Request;
@@ -19,7 +18,7 @@ use proto::etcd::{
 use tonic::transport::{Channel, Endpoint};
 
 use crate::faulty_journal::FaultyJournal;
-use crate::world::{PATIENCE, World, bytes, from};
+use crate::world::{World, bytes, calm, from};
 
 /// Number of keys that a long command changes or a long read finds. Large enough that the adapter splits the work into
 /// many steps. `LONG_KEYS` overrides it.
@@ -27,16 +26,13 @@ fn keys() -> usize {
     std::env::var("LONG_KEYS").map_or(40_000, |keys| keys.parse().unwrap())
 }
 
-/// Long enough even if `LONG_KEYS` is several million.
-const TIMEOUT: Duration = Duration::from_secs(600);
-
 async fn start(data_directory: &Arc<InMemory>) -> (Adapter, KvClient<Channel>) {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().display().to_string();
     let listen = "http://127.0.0.1:0";
     let args = ["etcd-adapter", "--journal-endpoints=127.0.0.1:1", "--data-dir", &data];
     let args = args.into_iter().chain(["--listen-client-urls", listen, "--advertise-client-urls", listen]);
-    let config = Config::load(args, BTreeMap::new()).unwrap();
+    let config = calm(args);
     let env = Env { data_directory: Some(data_directory.clone()), ..Env::default() };
     let journal = Arc::new(FaultyJournal::wrap(&MemoryJournal::new("long")));
     let adapter = Adapter::start_in(config, env, Some(journal), None).await.unwrap();
@@ -62,6 +58,7 @@ async fn an_entry_that_takes_long_stops_no_other_task() {
     let put = tokio::spawn(async move { kv.put(PutRequest { key: bytes("k"), ..Default::default() }).await });
     // This task shares its thread with the adapter's tasks. If one of them waits for the store, the release is late.
     for _ in 0..100 {
+        #[expect(clippy::disallowed_methods, reason = "gives the adapter's tasks the time to meet the stall")]
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     assert!(!put.is_finished(), "the entry was not stalled");
@@ -71,10 +68,12 @@ async fn an_entry_that_takes_long_stops_no_other_task() {
     adapter.shutdown().await;
 }
 
-/// An adapter with one thread for all connections, and with [`keys`] keys. Unless `lease` is 0, the keys are attached
-/// to a new lease with that id.
+/// An adapter with [`keys`] keys. Unless `lease` is 0, the keys are attached to a new lease with that id.
+///
+/// The adapter serves its connections on the thread of the test. So the number of calls that pass during a long one
+/// depends on how often the long call yields, and not on how the machine schedules threads.
 async fn filled(lease: i64) -> World {
-    let mut world = World::with(&["--serving-threads=1", "--max-txn-ops=1000"]).await;
+    let mut world = World::with(&["--serving-threads=0", "--max-txn-ops=1000"]).await;
     if lease != 0 {
         world.lease.lease_grant(LeaseGrantRequest { id: lease, ttl: 600 }).await.unwrap();
     }
@@ -91,34 +90,32 @@ fn everything() -> (bytes::Bytes, bytes::Bytes) {
     (bytes("k/"), bytes("k0"))
 }
 
-/// Reads one key again and again over a separate connection, until `task` has finished. Returns the number of gets, and
-/// the duration of the slowest.
-async fn gets_during<T>(world: &World, task: &tokio::task::JoinHandle<T>) -> (usize, Duration) {
+/// Reads one key again and again over a separate connection, until `task` has finished. Returns the number of gets.
+async fn gets_during<T>(world: &World, task: &tokio::task::JoinHandle<T>) -> usize {
     let endpoint = Endpoint::from_shared(format!("http://{}", world.adapter.addresses[0])).unwrap();
     let mut kv = KvClient::new(endpoint.connect().await.unwrap());
-    let (mut gets, mut slowest) = (0, Duration::ZERO);
+    let mut gets = 0;
     while !task.is_finished() {
-        let began = Instant::now();
         let request = RangeRequest { key: bytes("small"), serializable: true, ..Default::default() };
         assert_eq!(kv.range(request).await.unwrap().into_inner().count, 1);
-        (gets, slowest) = (gets + 1, slowest.max(began.elapsed()));
+        gets += 1;
     }
-    (gets, slowest)
+    gets
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn a_huge_read_yields_to_other_calls_on_its_thread() {
     let world = filled(0).await;
     let mut kv = world.kv.clone();
     let (key, range_end) = everything();
     let reading = tokio::spawn(async move { kv.range(RangeRequest { key, range_end, ..Default::default() }).await });
-    let (gets, slowest) = gets_during(&world, &reading).await;
+    let gets = gets_during(&world, &reading).await;
     assert_eq!(reading.await.unwrap().unwrap().into_inner().kvs.len(), keys());
-    assert!(gets >= 5, "only {gets} gets meanwhile, the slowest took {slowest:?}");
+    assert!(gets >= 5, "only {gets} gets meanwhile");
 }
 
 /// The watcher also wants the previous values, and must receive all deletions in one revision.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn a_huge_deletion_delays_no_reader_and_is_watched_whole() {
     let world = filled(0).await;
     let mut watching = world.watch().await;
@@ -127,18 +124,13 @@ async fn a_huge_deletion_delays_no_reader_and_is_watched_whole() {
     let (key, range_end) = everything();
     let request = DeleteRangeRequest { key, range_end, ..Default::default() };
     let deleting = tokio::spawn(async move {
-        let began = Instant::now();
         // The client may time out before it is answered. The watcher must receive the events anyway.
-        let deleted = kv.delete_range(request).await.map(|response| response.into_inner().deleted);
-        let deleting = began.elapsed();
-        (deleted, deleting, watching.next_within(TIMEOUT).await, began.elapsed())
+        let _ = kv.delete_range(request).await;
+        watching.next().await
     });
-    let (gets, slowest) = gets_during(&world, &deleting).await;
-    let (deleted, deleting, watched, watched_after) = deleting.await.unwrap();
-    println!(
-        "{gets} gets, slowest {slowest:?}; answer after {deleting:?}: {deleted:?}; events after {watched_after:?}"
-    );
-    assert!(gets >= 5, "{gets} gets meanwhile, the slowest took {slowest:?}");
+    let gets = gets_during(&world, &deleting).await;
+    let watched = deleting.await.unwrap();
+    assert!(gets >= 5, "{gets} gets meanwhile");
     assert_eq!(watched.events.len(), keys());
     assert!(watched.events.iter().all(|event| event.prev_kv.as_ref().is_some_and(|kv| kv.value == "v")));
 }

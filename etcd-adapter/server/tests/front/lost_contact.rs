@@ -2,7 +2,6 @@
 //! then have no effect, and it rejoins once it reaches the journal again. An adapter that stops receiving entries
 //! notices the loss of contact by itself.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,6 +9,7 @@ use etcd_replica::config::Config;
 use etcd_replica::failover::served::{self, ServedPosition, Writer};
 use etcd_server::adapter::Adapter;
 use journal_client::MemoryJournal;
+use local_cluster::{PATIENCE, eventually};
 use proto::etcd::cluster_client::ClusterClient;
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::lease_client::LeaseClient;
@@ -30,16 +30,28 @@ use tonic::{Code, Request, Status};
 
 use crate::faulty_journal::FaultyJournal;
 use crate::transport::{ask, ask_http1};
-use crate::world::{bytes, config, from};
+use crate::world::{bytes, calm, config, from, until_started};
 
 /// Time without a status report after which an adapter is declared gone. Long enough for two reports.
 const SILENCE: Duration = Duration::from_millis(2500);
 
+/// The flag for tests of the request timeout, which is then 7 s, and of the loss of the leader, which takes 3 s.
+const ETCDS_TIMEOUTS: &str = "--election-timeout=1000";
+
+fn named(name: &str, flags: &[&str]) -> Config {
+    config(&[&["--name", name], flags].concat(), "http://127.0.0.1:0")
+}
+
 async fn start(faulty: &FaultyJournal, name: &str) -> (Adapter, Channel) {
-    let listen = "http://127.0.0.1:0";
-    let args = ["etcd-adapter", "--ephemeral", "--name", name, "--listen-client-urls", listen];
-    let args = args.into_iter().chain(["--advertise-client-urls", listen]);
-    let config = Config { silence: SILENCE, ..Config::load(args, BTreeMap::new()).unwrap() };
+    start_with(faulty, named(name, &[])).await
+}
+
+/// Starts an adapter that declares others gone after [`SILENCE`].
+async fn start_watchful(faulty: &FaultyJournal, name: &str) -> (Adapter, Channel) {
+    start_with(faulty, Config { silence: SILENCE, ..named(name, &[]) }).await
+}
+
+async fn start_with(faulty: &FaultyJournal, config: Config) -> (Adapter, Channel) {
     let adapter = Adapter::start_on(config, Some(Arc::new(faulty.clone()))).await.unwrap();
     let channel = Endpoint::from_shared(format!("http://{}", adapter.addresses[0])).unwrap().connect_lazy();
     (adapter, channel)
@@ -57,13 +69,7 @@ async fn members(channel: &Channel) -> Vec<String> {
 async fn until_runs(adapter: &Adapter, member: &str, runs: bool) {
     let found =
         || adapter.shared.replica.view.with_state(|state| state.member_named(member)?.producer.map(drop)).is_some();
-    for _ in 0..120 {
-        if found() == runs {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    panic!("timed out: {member} still has running={}", !runs);
+    eventually(&format!("{member} has running={runs}"), async || found() == runs).await.unwrap();
 }
 
 async fn put(channel: Channel, key: &'static str) -> Result<(), tonic::Status> {
@@ -109,29 +115,20 @@ async fn a_replay_reports_its_progress() {
         Ok(stream) => ask(stream, path).await,
         Err(_) => String::new(),
     };
-    let replaying = async {
-        while !page("/readyz").await.contains("failed: starting: replaying the journal: at 1 of ") {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(10), replaying).await.expect("/readyz must report the replay");
+    let replaying = async || page("/readyz").await.contains("failed: starting: replaying the journal: at 1 of ");
+    eventually("/readyz reports the replay", replaying).await.unwrap();
     let metrics = page("/metrics").await;
     assert!(metrics.contains("adapter_applied_position 1\n"), "{metrics}");
     lagging.pause_tails(false);
     let _other = starting.await.unwrap().unwrap();
-    let ready = async {
-        while !page("/readyz").await.starts_with("HTTP/1.1 200") {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(10), ready).await.expect("the adapter must become ready");
+    eventually("the adapter is ready", async || page("/readyz").await.starts_with("HTTP/1.1 200")).await.unwrap();
 }
 
 #[tokio::test]
 async fn cl_1_a_silent_adapter_stays_a_member() {
     let journal = MemoryJournal::new("silence");
     let (healthy, silent) = (FaultyJournal::wrap(&journal), FaultyJournal::wrap(&journal));
-    let (one, first) = start(&healthy, "healthy").await;
+    let (one, first) = start_watchful(&healthy, "healthy").await;
     let (mut other, second) = start(&silent, "silent").await;
     put(second.clone(), "before").await.unwrap();
     until_runs(&one, "silent", true).await;
@@ -159,8 +156,8 @@ async fn cl_1_a_silent_adapter_stays_a_member() {
 async fn a_timed_out_write_never_happens_after_a_restart() {
     let journal = MemoryJournal::new("silence");
     let (healthy, silent) = (FaultyJournal::wrap(&journal), FaultyJournal::wrap(&journal));
-    let (one, first) = start(&healthy, "healthy").await;
-    let (_other, second) = start(&silent, "silent").await;
+    let (one, first) = start_watchful(&healthy, "healthy").await;
+    let (_other, second) = start_with(&silent, named("silent", &[ETCDS_TIMEOUTS])).await;
     put(second.clone(), "before").await.unwrap();
     silent.hold(true);
     let refused = put(second.clone(), "late").await.unwrap_err();
@@ -179,16 +176,16 @@ async fn a_restart_voids_entries_of_the_previous_process() {
     let faulty = FaultyJournal::wrap(&journal);
     let (adapter, channel) = start(&faulty, "same").await;
     put(channel.clone(), "before").await.unwrap();
-    faulty.hold(true);
+    faulty.hold_at_put();
     let late = tokio::spawn(put(channel.clone(), "late"));
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    eventually("the put is sent", async || faulty.is_held()).await.unwrap();
     // Another process with the same name starts while the put is still held in the first process's append stream.
     let (_again, again) = start(&FaultyJournal::wrap(&journal), "same").await;
     put(again.clone(), "after").await.unwrap();
     faulty.hold(false);
     assert!(late.await.unwrap().is_err(), "the old process's put must fail");
     let mut adapter = adapter;
-    let ended = tokio::time::timeout(Duration::from_secs(5), adapter.failed()).await.unwrap();
+    let ended = tokio::time::timeout(PATIENCE, adapter.failed()).await.unwrap();
     assert!(ended.to_string().contains("another process has this adapter's name"), "{ended}");
     assert_eq!((version_of(&again, "late").await, version_of(&again, "after").await), (0, 1));
 }
@@ -208,7 +205,7 @@ fn requiring_a_leader<T: Send + 'static>(
 #[tokio::test]
 async fn w_19_streams_that_require_a_leader_end_without_one() {
     let faulty = FaultyJournal::wrap(&MemoryJournal::new("silence"));
-    let (_one, channel) = start(&faulty, "one").await;
+    let (_one, channel) = start_with(&faulty, named("one", &[ETCDS_TIMEOUTS])).await;
     let (mut lease, mut watch) = (LeaseClient::new(channel.clone()), WatchClient::new(channel.clone()));
     lease.lease_grant(LeaseGrantRequest { id: 7, ttl: 600 }).await.unwrap();
     let (request, _quiet) = requiring_a_leader::<LeaseKeepAliveRequest>(Vec::new());
@@ -230,7 +227,7 @@ async fn w_19_streams_that_require_a_leader_end_without_one() {
 
     faulty.hold(true);
     let ended = futures::future::join4(quiet.message(), once.message(), watching.message(), observing.message());
-    let ended = tokio::time::timeout(Duration::from_secs(6), ended).await.expect("the streams must end");
+    let ended = tokio::time::timeout(PATIENCE, ended).await.expect("the streams must end");
     let no_leader =
         |status: Status| assert_eq!((status.code(), status.message()), (Code::Unavailable, "etcdserver: no leader"));
     no_leader(ended.0.unwrap_err());
@@ -253,7 +250,7 @@ async fn a_returning_client_reads_no_older_state_than_at_the_standby() {
     let urls = ["--listen-client-urls=http://127.0.0.1:0", "--advertise-client-urls=http://127.0.0.1:0"];
     let args = ["etcd-adapter", "--journal-endpoints=127.0.0.1:1", &data].into_iter().chain(urls);
     let lagging = FaultyJournal::wrap(&journal);
-    let config = Config::load(args, BTreeMap::new()).unwrap();
+    let config = calm(args);
     let own = Adapter::start_on(config, Some(Arc::new(lagging.clone()))).await.unwrap();
     let mut returned = KvClient::connect(format!("http://{}", own.addresses[0])).await.unwrap();
 
@@ -272,21 +269,15 @@ async fn a_returning_client_reads_no_older_state_than_at_the_standby() {
 async fn a_quiet_adapter_detects_a_stale_tail() {
     let journal = MemoryJournal::new("silence");
     let (healthy, lagging) = (FaultyJournal::wrap(&journal), FaultyJournal::wrap(&journal));
-    let (_one, first) = start(&healthy, "healthy").await;
+    let (one, first) = start(&healthy, "healthy").await;
     let (quiet, second) = start(&lagging, "lagging").await;
     put(first.clone(), "before").await.unwrap();
     assert_eq!(version_of(&second, "before").await, 1);
     lagging.silence_tails();
-    let applied = || quiet.apply_status().lock().applied;
-    let stale = applied();
     put(first.clone(), "after").await.unwrap();
-    let began = std::time::Instant::now();
-    while applied() <= stale.next() {
-        assert!(began.elapsed() < crate::world::PATIENCE, "the stale tail stream is not detected");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    // The tail stream really was silent for a while.
-    assert!(began.elapsed() > Duration::from_secs(1), "{:?}", began.elapsed());
+    let written = one.shared.replica.view.applied();
+    // The silenced stream never delivers again, so only a new stream can bring the put.
+    eventually("the adapter catches up", async || quiet.shared.replica.view.applied() >= written).await.unwrap();
     let read = RangeRequest { key: bytes("after"), serializable: true, ..Default::default() };
     assert_eq!(KvClient::new(second).range(read).await.unwrap().into_inner().count, 1);
 }
@@ -298,7 +289,7 @@ async fn tx_6_a_read_only_txn_is_linearizable() {
     let journal = MemoryJournal::new("silence");
     let (healthy, lagging) = (FaultyJournal::wrap(&journal), FaultyJournal::wrap(&journal));
     let (_one, first) = start(&healthy, "healthy").await;
-    let (_other, second) = start(&lagging, "lagging").await;
+    let (other, second) = start(&lagging, "lagging").await;
     lagging.pause_tails(true);
     put(first, "k").await.unwrap();
     let absent = Compare {
@@ -309,7 +300,7 @@ async fn tx_6_a_read_only_txn_is_linearizable() {
     };
     let txn = TxnRequest { compare: vec![absent], ..Default::default() };
     let asked = tokio::spawn(async move { KvClient::new(second).txn(txn).await });
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    until_started(&other, "Txn", 1).await;
     lagging.pause_tails(false);
     assert!(!asked.await.unwrap().unwrap().into_inner().succeeded);
 }
@@ -331,13 +322,13 @@ async fn timeouts_and_cancellations_have_different_codes() {
     put(channel, "before").await.unwrap();
     faulty.hold(true);
     let asked = PutRequest { key: bytes("k"), ..Default::default() };
-    let (short, long) = (Duration::from_millis(300), Duration::from_secs(60));
+    let short = Duration::from_millis(300);
     kv.put(within(short, asked.clone())).await.unwrap_err();
     lock.lock(within(short, LockRequest { name: bytes("l"), lease: 0 })).await.unwrap_err();
-    tokio::time::timeout(short, kv.put(within(long, asked))).await.unwrap_err();
-    // Give the adapter time to notice that the client canceled the call.
-    tokio::time::sleep(short).await;
-    let page = ask_http1(&adapter.addresses[0], "/metrics").await;
+    tokio::select! {
+        answer = kv.put(within(PATIENCE, asked)) => panic!("the held put ended: {answer:?}"),
+        () = until_started(&adapter, "Put", 3) => {}
+    }
     for (code, method, service) in [
         ("DeadlineExceeded", "Put", "etcdserverpb.KV"),
         ("Canceled", "Put", "etcdserverpb.KV"),
@@ -345,7 +336,7 @@ async fn timeouts_and_cancellations_have_different_codes() {
     ] {
         let labels = format!("grpc_code=\"{code}\",grpc_method=\"{method}\",grpc_service=\"{service}\"");
         let line = format!("grpc_server_handled_total{{{labels},grpc_type=\"unary\"}} 1\n");
-        assert!(page.contains(&line), "{line}{page}");
+        eventually(&line, async || ask_http1(&adapter.addresses[0], "/metrics").await.contains(&line)).await.unwrap();
     }
 }
 
@@ -356,7 +347,7 @@ async fn an_adapter_stops_if_its_journal_lost_entries() {
     let faulty = FaultyJournal::wrap(&MemoryJournal::new("silence"));
     let (mut one, _) = start(&faulty, "one").await;
     faulty.lose_last_entries();
-    let ended = tokio::time::timeout(Duration::from_secs(5), one.failed()).await.expect("the adapter must stop");
+    let ended = tokio::time::timeout(PATIENCE, one.failed()).await.expect("the adapter must stop");
     assert!(ended.to_string().contains("it lost entries"), "{ended}");
 }
 
@@ -372,17 +363,14 @@ async fn only_a_stuck_adapter_fails_its_liveness_check() {
     let page = async |adapter: &Adapter, path| crate::transport::ask_http1(&adapter.addresses[0], path).await;
     stuck.pause_tails(true);
     cut.pause_tails(true);
-    while page(&other, "/metrics").await.contains("adapter_apply_lag_positions 0\n") {
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    let lags = async || !page(&other, "/metrics").await.contains("adapter_apply_lag_positions 0\n");
+    eventually("the adapter lags", lags).await.unwrap();
     cut.hold(true);
-    let began = std::time::Instant::now();
-    while page(&one, "/livez").await.starts_with("HTTP/1.1 200") {
-        assert!(began.elapsed() < crate::world::PATIENCE, "the stuck adapter still passes /livez");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    let fails = async || !page(&one, "/livez").await.starts_with("HTTP/1.1 200");
+    eventually("the stuck adapter fails /livez", fails).await.unwrap();
     // Both adapters fell behind at about the same time. So if the cut-off adapter wrongly counted as stuck too, its
     // check would fail within a second from now. Wait longer than that.
+    #[expect(clippy::disallowed_methods, reason = "shows that something does not happen")]
     tokio::time::sleep(Duration::from_secs(2)).await;
     let alive = page(&other, "/livez").await;
     assert!(alive.starts_with("HTTP/1.1 200"), "{alive}");

@@ -4,6 +4,7 @@
 
 // `unwrap` is the clearest way for a test to fail.
 #![allow(clippy::unwrap_used)]
+#![warn(clippy::disallowed_methods)]
 
 mod answers;
 mod attacks;
@@ -36,6 +37,7 @@ mod process;
 mod proposals;
 mod requests;
 mod shares;
+mod simulated;
 mod space;
 mod starts;
 mod strangers;

@@ -146,6 +146,7 @@ async fn w_19_21_a_stream_survives_unknown_and_closed_requests() {
     let mut responses = client.watch(ReceiverStream::new(stream)).await.unwrap().into_inner();
     assert!(responses.message().await.unwrap().unwrap().created);
     drop(requests);
+    #[expect(clippy::disallowed_methods, reason = "gives a faulty adapter the time to end the stream")]
     tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     let revision = world.put("a", "1").await;
     let response = responses.message().await.unwrap().unwrap();

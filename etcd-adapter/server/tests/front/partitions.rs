@@ -1,13 +1,13 @@
 //! Partitions: each has its own quota, and a full one stops no other.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use etcd_replica::partitions::{COMPACTOR_KEY, InForce, KUBERNETES_KEY, Origin, TABLE_KEY, TIERS};
 use etcd_server::adapter::Adapter;
 use etcd_state::command::{Command, Op, Put, Txn};
 use futures::future::join_all;
 use journal_client::MemoryJournal;
+use local_cluster::eventually;
 use proto::authpb::Permission;
 use proto::authpb::permission::Type;
 use proto::etcd::request_op::Request;
@@ -17,18 +17,10 @@ use crate::faulty_journal::FaultyJournal;
 use crate::space::{NO_SPACE, Replica};
 use crate::transport::ask_http1;
 use crate::users::{CHEAP_BCRYPT, Client, DENIED, connect};
-use crate::world::{PATIENCE, World, bytes, config};
+use crate::world::{World, bytes, config};
 
 const LEASE: &str = "/registry/leases/kube-node-lease/n";
 const POD: &str = "/registry/pods/default/p";
-
-async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let deadline = tokio::time::Instant::now() + PATIENCE;
-    while !holds().await {
-        assert!(tokio::time::Instant::now() < deadline, "timed out waiting until {what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-}
 
 fn in_force(adapter: &Adapter) -> Option<Arc<InForce>> {
     adapter.shared.replica.partitions.in_force()
@@ -51,7 +43,9 @@ fn delete_of(key: &str, range_end: &str) -> DeleteRangeRequest {
 async fn set_table(adapter: &Adapter, table: &str) {
     let put: PutResponse = connect(adapter).ask("KV/Put", put_of(TABLE_KEY, table)).await.unwrap();
     let origin = Origin::Key(put.header.unwrap().revision);
-    until("the table is in force", async || in_force(adapter).is_some_and(|it| it.origin == origin)).await;
+    eventually("the table is in force", async || in_force(adapter).is_some_and(|it| it.origin == origin))
+        .await
+        .unwrap();
 }
 
 /// Puts versions of 1,000 logical bytes until one is refused. Returns how many were accepted.
@@ -77,8 +71,9 @@ async fn a_hot_key_stops_at_125_percent_and_its_partition_reopens() {
     let client = connect(&one.adapter);
     set_table(&one.adapter, "hot 8000 /hot/").await;
     assert_eq!(fill(&client, |_| "/hot/key".into()).await, 10);
-    until("it is full of history", async || in_force(&one.adapter).unwrap().of_key(b"/hot/").is_full_of_history())
-        .await;
+    eventually("it is full of history", async || in_force(&one.adapter).unwrap().of_key(b"/hot/").is_full_of_history())
+        .await
+        .unwrap();
     assert_eq!(client.put("/hot/new").await, NO_SPACE);
     let revision = one.put(COMPACTOR_KEY, "1").await.unwrap();
     assert_eq!(client.put("/cold").await, "");
@@ -87,7 +82,7 @@ async fn a_hot_key_stops_at_125_percent_and_its_partition_reopens() {
     assert!(page.contains("adapter_partition_refusals_total{partition=\"hot\"} 2"), "{page}");
 
     assert_eq!(client.error_of("KV/Compact", CompactionRequest { revision, physical: false }).await, "");
-    until("the partition reopens", async || client.put("/hot/new").await.is_empty()).await;
+    eventually("the partition reopens", async || client.put("/hot/new").await.is_empty()).await.unwrap();
     assert_eq!(one.alarms().await, 0);
 }
 
@@ -98,7 +93,7 @@ async fn concurrent_puts_and_kept_values_stop_at_125_percent() {
     let (value, key) = ("v".repeat(200 << 10), |number: usize| format!("/a/{number}"));
     let keep = |number| Request::RequestPut(PutRequest { ignore_value: true, ..put_of(&key(number), "") });
     for puts in [(0..5).map(keep).collect(), vec![Request::RequestPut(put_of("/a/0", &value))]] {
-        let world = World::with(&["--max-client-memory-bytes=4GiB", "--election-timeout=50000"]).await;
+        let world = World::with(&["--max-client-memory-bytes=4GiB"]).await;
         let (client, shared) = (connect(&world.adapter), &world.adapter.shared);
         set_table(&world.adapter, &format!("a {QUOTA} /a/")).await;
         for number in 0..5 {
@@ -119,19 +114,21 @@ async fn an_adapter_that_lags_does_not_take_a_partition_beyond_125_percent() {
     let journal = MemoryJournal::new("partitions");
     let (prompt, lagging) = (FaultyJournal::wrap(&journal), FaultyJournal::wrap(&journal));
     let start = async |name, journal: &FaultyJournal| {
-        let flags = ["--name", name, "--max-client-memory-bytes=4GiB", "--election-timeout=50000"];
+        let flags = ["--name", name, "--max-client-memory-bytes=4GiB"];
         Adapter::start_on(config(&flags, "http://127.0.0.1:0"), Some(Arc::new(journal.clone()))).await.unwrap()
     };
     let (one, two) = (start("one", &prompt).await, start("two", &lagging).await);
     let (put, anonymous) = (put_of("/a/key", &"v".repeat(200 << 10)), Default::default());
     set_table(&one, &format!("a {QUOTA} /a/")).await;
-    until("both have partitions", async || in_force(&two).is_some()).await;
+    eventually("both have partitions", async || in_force(&two).is_some()).await.unwrap();
     lagging.pause_tails(true);
     while one.shared.put(&anonymous, put.clone()).await.is_ok() {}
 
     let revision = one.shared.replica.view.revision();
     let resume = async {
-        until("the lagging adapter has sent a put", async || one.shared.replica.view.revision() > revision).await;
+        eventually("the lagging adapter has sent a put", async || one.shared.replica.view.revision() > revision)
+            .await
+            .unwrap();
         lagging.pause_tails(false);
     };
     tokio::join!(join_all((0..30).map(|_| two.shared.put(&anonymous, put.clone()))), resume);
@@ -165,9 +162,11 @@ async fn essential_writes_pass_the_alarm_until_half_of_the_reserve() {
     let journal = MemoryJournal::new("partitions");
     let (one, two) = (Replica::start(&journal, "one", &[]).await, Replica::start(&journal, "two", &[]).await);
     one.put(KUBERNETES_KEY, "").await.unwrap();
-    until("both have partitions", async || in_force(&one.adapter).and(in_force(&two.adapter)).is_some()).await;
+    eventually("both have partitions", async || in_force(&one.adapter).and(in_force(&two.adapter)).is_some())
+        .await
+        .unwrap();
     one.set_free_bytes(140_000);
-    until("the alarm is raised", async || two.alarms().await == 1).await;
+    eventually("the alarm is raised", async || two.alarms().await == 1).await.unwrap();
     for replica in [&one, &two] {
         let client = connect(&replica.adapter);
         assert_eq!(
@@ -182,10 +181,10 @@ async fn essential_writes_pass_the_alarm_until_half_of_the_reserve() {
         let apply_status = *replica.adapter.apply_status().lock();
         (apply_status.applied, apply_status.hash)
     };
-    until("the replay gives the same hash", async || state_of(&three) == state_of(&two)).await;
+    eventually("the replay gives the same hash", async || state_of(&three) == state_of(&two)).await.unwrap();
 
     one.set_free_bytes(70_000);
-    until("essential writes stop", async || connect(&one.adapter).put(LEASE).await == NO_SPACE).await;
+    eventually("essential writes stop", async || connect(&one.adapter).put(LEASE).await == NO_SPACE).await.unwrap();
     assert_eq!(connect(&one.adapter).put(COMPACTOR_KEY).await, "", "only a compaction can heal the cluster");
 }
 
@@ -206,7 +205,7 @@ async fn a_total_above_the_flag_raises_no_alarm_and_keeps_none() {
     let flags = ["--quota-backend-bytes=10000", "--auto-disarm"];
     let one = Replica::start(&journal, "one", &flags).await;
     one.put(KUBERNETES_KEY, "").await.unwrap();
-    until("it has partitions", async || in_force(&one.adapter).is_some()).await;
+    eventually("it has partitions", async || in_force(&one.adapter).is_some()).await.unwrap();
     for key in [LEASE, POD, "/registry/secrets/s"] {
         one.put(key, &"v".repeat(7000)).await.unwrap();
     }
@@ -222,7 +221,7 @@ async fn a_total_above_the_flag_raises_no_alarm_and_keeps_none() {
 
     let alarm = AlarmRequest { action: 1, member_id: status.header.unwrap().member_id, alarm: 1 };
     assert_eq!(client.error_of("Maintenance/Alarm", alarm).await, "");
-    until("the alarm is disarmed", async || one.alarms().await == 0).await;
+    eventually("the alarm is disarmed", async || one.alarms().await == 0).await.unwrap();
 }
 
 #[tokio::test]
@@ -232,7 +231,7 @@ async fn a_full_store_takes_a_tier_which_replaces_the_flag() {
     fill(&client, |n| format!("{POD}{n}")).await;
     let alarms =
         async || client.ask::<AlarmResponse>("Maintenance/Alarm", AlarmRequest::default()).await.unwrap().alarms;
-    until("the alarm is raised", async || !alarms().await.is_empty()).await;
+    eventually("the alarm is raised", async || !alarms().await.is_empty()).await.unwrap();
     set_table(&world.adapter, &format!("tier {}", TIERS[0].name)).await;
     assert_eq!(in_force(&world.adapter).unwrap().of_key(POD.as_bytes()).quota, Some(TIERS[0].bytes));
     let disarm = AlarmRequest { action: 2, member_id: alarms().await[0].member_id, alarm: 1 };
@@ -262,9 +261,9 @@ async fn every_write_of_the_table_is_checked() {
     let in_txn = txn_of(vec![], vec![Request::RequestDeleteRange(delete_of(TABLE_KEY, ""))]);
     assert_eq!(alice.error_of("KV/Txn", in_txn).await, DENIED);
     assert_eq!(alice.error_of("KV/DeleteRange", delete_of("/", "0")).await, DENIED);
-    until("it has partitions", async || in_force(&world.adapter).is_some()).await;
+    eventually("it has partitions", async || in_force(&world.adapter).is_some()).await.unwrap();
     assert_eq!(root.error_of("KV/DeleteRange", delete_of(TABLE_KEY, "")).await, "");
-    until("it has no partitions", async || in_force(&world.adapter).is_none()).await;
+    eventually("it has no partitions", async || in_force(&world.adapter).is_none()).await.unwrap();
 }
 
 /// The put goes past admission, as the keys of an import do.
@@ -273,7 +272,7 @@ async fn an_invalid_table_in_the_store_gives_the_built_in_one() {
     let world = World::new().await;
     let put = Put { key: TABLE_KEY.into(), value: "nonsense".into(), ..Put::default() };
     world.adapter.shared.replica.proposer.propose_here(Command::Put(put)).await.unwrap();
-    until("it has partitions", async || in_force(&world.adapter).is_some()).await;
+    eventually("it has partitions", async || in_force(&world.adapter).is_some()).await.unwrap();
     assert_eq!(&*in_force(&world.adapter).unwrap().of_key(POD.as_bytes()).name, "pods");
     assert!(metrics(&world.adapter).await.contains("trouble=\"partition-table\""));
     set_table(&world.adapter, "a 1MiB /a/").await;
@@ -307,7 +306,7 @@ async fn each_of_a_thousand_tenants_has_its_own_quota() {
     let (one, two) = (Replica::start(&journal, "one", &[]).await, Replica::start(&journal, "two", &[]).await);
     let table: String = (0..1000).map(|n| format!("t{n} 4000 /t{n}/\n")).collect();
     set_table(&one.adapter, &table).await;
-    until("both have partitions", async || in_force(&two.adapter).is_some()).await;
+    eventually("both have partitions", async || in_force(&two.adapter).is_some()).await.unwrap();
     let client = connect(&one.adapter);
     for tenant in [0, 99, 999] {
         fill(&client, |n| format!("/t{tenant}/pods/{n}")).await;
@@ -316,7 +315,7 @@ async fn each_of_a_thousand_tenants_has_its_own_quota() {
     let full = |adapter: &Adapter| -> Vec<String> {
         in_force(adapter).unwrap().all().iter().filter(|it| it.is_full()).map(|it| it.name.to_string()).collect()
     };
-    until("the other adapter has measured", async || full(&two.adapter) == ["t0", "t99", "t999"]).await;
+    eventually("the other adapter has measured", async || full(&two.adapter) == ["t0", "t99", "t999"]).await.unwrap();
     let other = connect(&two.adapter);
     assert_eq!([other.put("/t99/new").await, other.put("/t9/new").await], [NO_SPACE, ""]);
     // What a tenant's API server needs to compact, and to refresh its master lease.

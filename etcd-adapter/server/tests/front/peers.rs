@@ -1,17 +1,16 @@
 //! The peer port: when it is open, whom it admits, and which members count as standby adapters. The tests speak the
 //! tunnel's protocol themselves, as an attacker would.
 
-use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use etcd_replica::config::Config;
 use etcd_replica::failover::tunnel::Answer;
 use etcd_server::adapter::Adapter;
 use journal_client::MemoryJournal;
+use local_cluster::{PATIENCE, eventually};
 use openssl::ssl::SslVersion;
 use proto::etcd::auth_client::AuthClient;
 use proto::etcd::kv_client::KvClient;
@@ -19,7 +18,7 @@ use proto::etcd::{AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, Aut
 
 use crate::certificates::{CA, Certified, Kind, USUAL, flags, handshake};
 use crate::faulty_journal::FaultyJournal;
-use crate::world::PATIENCE;
+use crate::world::calm;
 
 /// The usages of a peer's certificate. Kamaji gives them to its tenants, too.
 const BOTH: Kind = Kind { usages: &["clientAuth", "serverAuth"], ..USUAL };
@@ -38,7 +37,7 @@ impl Member {
             --listen-client-urls=http://127.0.0.1:0 --advertise-client-urls=http://127.0.0.1:0";
         let args = words(usual).into_iter().chain(flags(dir.path()));
         let args = args.map(|arg| arg.replace("DIR/", &format!("{}/", dir.path().display())));
-        let config = Config::load(args, BTreeMap::new()).unwrap();
+        let config = calm(args);
         let journal = FaultyJournal::wrap(journal);
         let adapter = Adapter::start_on(config, Some(Arc::new(journal.clone()))).await.unwrap();
         Member { adapter, journal, dir }
@@ -62,6 +61,7 @@ impl Member {
                 return (answer == [Answer::Ready as u8] && stream.read_exact(&mut [0; 8]).is_ok()).then_some(stream);
             }
             assert!(Instant::now() < deadline, "the adapter stays unready");
+            #[expect(clippy::disallowed_methods, reason = "OpenSSL's streams block, and `eventually` is asynchronous")]
             std::thread::sleep(Duration::from_millis(10));
         }
     }
@@ -158,14 +158,9 @@ async fn a_member_that_does_not_listen_is_no_standby() {
     let _silent = Member::start(&journal, |_| words("--name=silent")).await;
     let urls = "--name=listening --listen-peer-urls=unix://DIR/peer --initial-advertise-peer-urls=http://a:2380";
     let _listening = Member::start(&journal, |_| words(urls)).await;
-    let deadline = Instant::now() + PATIENCE;
-    loop {
-        match first.adapter.shared.others() {
-            Some(others) if others.contains(&"http://a:2380".to_owned()) => break assert_eq!(others.len(), 1),
-            _ => assert!(Instant::now() < deadline, "the listening member is no standby"),
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    let found = async || first.adapter.shared.others().filter(|others| others.contains(&"http://a:2380".to_owned()));
+    let others = eventually("the listening member is a standby", found).await.unwrap();
+    assert_eq!(others.len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

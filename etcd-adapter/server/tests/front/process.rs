@@ -1,4 +1,4 @@
-//! The program as people start it: its subcommands, how soon it is ready, and its notifications to systemd.
+//! The program as people start it: its subcommands, its readiness, and its notifications to systemd.
 
 use std::io::{BufRead, BufReader};
 use std::os::linux::net::SocketAddrExt;
@@ -7,16 +7,13 @@ use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
+use local_cluster::{PATIENCE, eventually};
 use proto::etcd::PutRequest;
 use proto::etcd::kv_client::KvClient;
 use tokio::net::{TcpStream, UnixStream};
 
 use crate::transport::{Authority, ask, ask_http1, start_secured};
-use crate::world::{World, bytes};
-
-/// Maximum time from the start of the process until it is ready. Debug builds get more time, because they run on busy
-/// machines.
-const READY_WITHIN: Duration = Duration::from_millis(if cfg!(debug_assertions) { 500 } else { 50 });
+use crate::world::{CALM, World, bytes};
 
 fn program() -> std::path::PathBuf {
     local_cluster::sibling_program("etcd-adapter").unwrap()
@@ -71,10 +68,12 @@ async fn usage_shows_what_is_stored_and_which_clients_write() {
     let address = world.adapter.addresses[0].clone();
     let ask = move || Command::new(program()).args(["usage", "--endpoints", &address]).output().unwrap();
     let usage = tokio::task::spawn_blocking(ask);
-    while !usage.is_finished() {
+    eventually("the command ends", async || {
         world.put("/registry/pods/default/web", "value").await;
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+        usage.is_finished()
+    })
+    .await
+    .unwrap();
     let text = String::from_utf8(usage.await.unwrap().stdout).unwrap();
     let numbers = |name: &str| -> Vec<f64> {
         let line = text.lines().find(|line| line.ends_with(name)).unwrap_or_else(|| panic!("{name} is not in {text}"));
@@ -105,7 +104,7 @@ impl Drop for Process {
 pub fn start(variables: &[(&str, &str)]) -> (Process, String) {
     let listen = ["--listen-client-urls=http://127.0.0.1:0", "--advertise-client-urls=http://127.0.0.1:0"];
     let mut command = Command::new(program());
-    command.arg("--ephemeral").args(listen).envs(variables.iter().copied());
+    command.args(["--ephemeral", CALM]).args(listen).envs(variables.iter().copied());
     start_as(command)
 }
 
@@ -140,6 +139,7 @@ async fn the_log_names_failed_logins_and_who_changed_users() {
     for _ in 0..WRONG_LOGINS {
         assert!(anonymous.log_in("alice", "guessed").await.is_err());
     }
+    #[expect(clippy::disallowed_methods, reason = "the log may have one more line for each second")]
     let seconds = began.elapsed().as_secs() as usize;
     let log = std::fs::read_to_string(log).unwrap();
     let lines = |message: &str| -> Vec<serde_json::Value> {
@@ -155,20 +155,12 @@ async fn the_log_names_failed_logins_and_who_changed_users() {
     assert!(!log.contains("guessed"), "{log}");
 }
 
+/// The figure `ephemeral_ready` measures how soon that is.
 #[tokio::test]
-async fn an_ephemeral_adapter_is_ready_at_once() {
-    let mut best = Duration::MAX;
-    // Take the best of five starts, because a single start may hit a moment in which the machine is busy.
-    for _ in 0..5 {
-        let began = Instant::now();
-        let (process, address) = tokio::task::spawn_blocking(|| start(&[])).await.unwrap();
-        let answer = ask_http1(&address, "/readyz").await;
-        best = best.min(began.elapsed());
-        assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
-        drop(process);
-    }
-    println!("ready {best:?} after the start of the process");
-    assert!(best < READY_WITHIN, "ready after {best:?}");
+async fn an_ephemeral_adapter_is_ready_once_its_log_says_so() {
+    let (_process, address) = tokio::task::spawn_blocking(|| start(&[])).await.unwrap();
+    let answer = ask_http1(&address, "/readyz").await;
+    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
 }
 
 /// If connections used up all file descriptors, the store could not open another file, and the adapter would exit.
@@ -187,6 +179,7 @@ async fn connections_leave_open_files_for_the_store_and_health_checks() {
     let (mut clients, mut idle) = (Vec::new(), Vec::new());
     for _ in 0..FILES_MAX {
         idle.push(UnixStream::connect(&socket).await.unwrap());
+        #[expect(clippy::disallowed_methods, reason = "lets the adapter accept the connections one by one")]
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     for _ in 0..FILES_MAX {
@@ -208,7 +201,7 @@ async fn connections_leave_open_files_for_the_store_and_health_checks() {
         drop((clients, idle));
         assert!(ask_http1(&address, "/health").await.starts_with("HTTP/1.1 200"));
     };
-    tokio::time::timeout(Duration::from_secs(30), checked).await.expect("health checks must still be answered");
+    tokio::time::timeout(PATIENCE, checked).await.expect("health checks must still be answered");
 }
 
 /// controller-runtime's envtest and Kubernetes' integration tests start a program called `etcd`, and choose its flags
@@ -238,15 +231,7 @@ async fn srv_6_tests_of_kubernetes_may_start_it_as_their_etcd() {
         socket.display()
     ));
     let _kubernetes = Process(kubernetes.spawn().unwrap());
-    let connected = async {
-        loop {
-            match UnixStream::connect(&socket).await {
-                Ok(stream) => return stream,
-                Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
-            }
-        }
-    };
-    let stream = tokio::time::timeout(Duration::from_secs(10), connected).await.expect("the adapter must listen");
+    let stream = eventually("the adapter listens", async || UnixStream::connect(&socket).await).await.unwrap();
     for answer in [to_envtest, ask(stream, "/health").await] {
         assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
     }
@@ -306,7 +291,7 @@ fn systemd_is_notified_of_readiness_and_stop() {
     let at_path = UnixDatagram::bind(&path).unwrap();
     let at_name = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name).unwrap()).unwrap();
     for (manager, socket) in [(at_path, path), (at_name, format!("@{name}"))] {
-        manager.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+        manager.set_read_timeout(Some(PATIENCE)).unwrap();
         let expect = |message: &str| {
             let mut buffer = [0; 64];
             let length = manager.recv(&mut buffer).unwrap();

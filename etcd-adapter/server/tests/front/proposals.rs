@@ -1,12 +1,12 @@
 //! Proposals: every write takes effect exactly once, whatever happens to append streams, leaders and processes.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use etcd_replica::config::Config;
 use etcd_server::adapter::{Adapter, is_for_good};
 use journal_client::{Fate, Journal, MemoryJournal, Reason};
+use local_cluster::{PATIENCE, eventually};
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::lease_client::LeaseClient;
 use proto::etcd::maintenance_client::MaintenanceClient;
@@ -17,16 +17,21 @@ use proto::etcd::{
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::world::bytes;
+use crate::simulated::Simulated;
+use crate::world::{bytes, calm, until_reported};
 
-async fn try_to_start(journal: &MemoryJournal, name: &str) -> anyhow::Result<Adapter> {
+fn config(name: &str, flags: &[&str]) -> Config {
     let listen = "http://127.0.0.1:0";
     let args = ["etcd-adapter", "--ephemeral", "--name", name, "--listen-client-urls", listen];
-    let args = args.into_iter().chain(["--advertise-client-urls", listen]);
-    let config = Config::load(args, BTreeMap::new()).unwrap();
-    let config = Config { forget_after: Duration::from_secs(1), ..config };
+    let config = calm([&args[..], &["--advertise-client-urls", listen], flags].concat());
+    Config { forget_after: Duration::from_secs(1), ..config }
+}
+
+async fn try_to_start(journal: &MemoryJournal, name: &str) -> anyhow::Result<Adapter> {
+    let config = config(name, &[]);
     Adapter::start_on(config, Some(Arc::new(journal.clone()))).await
 }
 
@@ -58,24 +63,30 @@ async fn every_write_once(seed: u64) {
     let journal = journal();
     let (one, first) = start(&journal, "one").await;
     let (other, second) = start(&journal, "other").await;
-    let until = Instant::now() + Duration::from_millis(1500);
+    let faults_ended = CancellationToken::new();
     let mut writers = tokio::task::JoinSet::new();
     for number in 0..6 {
         let channel = if number % 2 == 0 { first.clone() } else { second.clone() };
+        let faults_ended = faults_ended.clone();
         writers.spawn(async move {
             let key = format!("once/{number}");
             let mut written = 0;
             let mut kv = KvClient::new(channel);
-            while Instant::now() < until {
+            let mut left_after_faults = 5;
+            while left_after_faults > 0 {
                 let put = PutRequest { key: bytes(&key), ..Default::default() };
                 kv.put(put).await.unwrap_or_else(|status| panic!("seed {seed}: {status}"));
                 written += 1;
+                if faults_ended.is_cancelled() {
+                    left_after_faults -= 1;
+                }
             }
             (key, written)
         });
     }
     let mut rng = StdRng::seed_from_u64(seed);
-    while Instant::now() + Duration::from_millis(200) < until {
+    for _ in 0..20 {
+        #[expect(clippy::disallowed_methods, reason = "the faults come at random moments")]
         tokio::time::sleep(Duration::from_millis(rng.random_range(10..120))).await;
         match rng.random_range(0..5) {
             0 => journal.next(Fate::Rejected(Reason::NoQuorum)),
@@ -90,15 +101,13 @@ async fn every_write_once(seed: u64) {
             }
         }
     }
-    let mut all = 0;
+    faults_ended.cancel();
     while let Some(ended) = writers.join_next().await {
         let (key, written) = ended.unwrap();
-        all += written;
         for channel in [&first, &second] {
             assert_eq!(version_of(channel, &key).await, written, "seed {seed}: {key}");
         }
     }
-    assert!(all > 30, "seed {seed}: hardly anything was written: {all}");
     assert_eq!(hash_of(&first, 0).await, hash_of(&second, 0).await, "seed {seed}");
     one.shutdown().await;
     other.shutdown().await;
@@ -115,6 +124,17 @@ async fn every_write_happens_at_most_once() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+#[expect(clippy::disallowed_methods, reason = "the clock is paused")]
+async fn srv_7_a_name_is_free_as_soon_as_its_adapter_has_stopped() {
+    let journal = journal();
+    let first = Simulated::start(&journal, "same", Arc::default(), &[]).await;
+    first.adapter.shutdown().await;
+    let stopped = Instant::now();
+    Simulated::start(&journal, "same", Arc::default(), &[]).await;
+    assert!(stopped.elapsed() < Duration::from_secs(1), "{:?}", stopped.elapsed());
+}
+
 #[tokio::test]
 async fn srv_7_a_name_in_use_is_refused() {
     let journal = journal();
@@ -123,9 +143,7 @@ async fn srv_7_a_name_in_use_is_refused() {
     assert!(is_for_good(&refused) && refused.to_string().contains("another adapter runs under the name `same`"));
     KvClient::new(channel).put(PutRequest { key: bytes("a"), ..Default::default() }).await.unwrap();
     first.shutdown().await;
-    let stopped = Instant::now();
     let (_second, channel) = start(&journal, "same").await;
-    assert!(stopped.elapsed() < Duration::from_secs(2), "a name is free as soon as its process has stopped");
     assert_eq!(version_of(&channel, "a").await, 1);
 }
 
@@ -154,10 +172,11 @@ async fn a_restarted_adapter_keeps_its_data_and_member_id() {
     assert_eq!(hash_of(&channel, before.revision).await, hash);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
+#[expect(clippy::disallowed_methods, reason = "the clock is paused")]
 async fn ls_10_a_restart_grants_leases_their_full_ttl() {
     let journal = journal();
-    let (adapter, channel) = start(&journal, "one").await;
+    let Simulated { adapter, channel, .. } = Simulated::start(&journal, "one", Arc::default(), &[]).await;
     let left = |channel: &Channel| {
         let mut lease = LeaseClient::new(channel.clone());
         let ask = LeaseTimeToLiveRequest { id: 7, keys: false };
@@ -168,8 +187,8 @@ async fn ls_10_a_restart_grants_leases_their_full_ttl() {
     let before = left(&channel).await.ttl;
     assert!(before <= 597, "{before}");
     adapter.shutdown().await;
-    let (_again, channel) = start(&journal, "one").await;
-    let after = left(&channel).await;
+    let again = Simulated::start(&journal, "one", Arc::default(), &[]).await;
+    let after = left(&again.channel).await;
     assert!(after.ttl >= 598 && after.granted_ttl == 600, "{after:?}");
 }
 
@@ -185,10 +204,11 @@ async fn all_adapters_skip_an_entry_that_no_adapter_wrote() {
     assert_eq!((version_of(&first, "a").await, version_of(&second, "a").await), (2, 2));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn without_space_deletes_pass_and_writes_are_refused() {
     let journal = journal();
-    let (_one, channel) = start(&journal, "one").await;
+    let one = Simulated::start(&journal, "one", Arc::default(), &[]).await;
+    let channel = one.channel.clone();
     let mut kv = KvClient::new(channel.clone());
     let put = PutRequest { key: bytes("a"), ..Default::default() };
     kv.put(put.clone()).await.unwrap();
@@ -214,6 +234,7 @@ async fn without_space_deletes_pass_and_writes_are_refused() {
     assert!(kv.txn(txn).await.unwrap().into_inner().succeeded);
     let deleted = kv.delete_range(delete).await.unwrap().into_inner();
     assert_eq!(deleted.deleted, 0, "the txn did not delete the key");
+    #[expect(clippy::disallowed_methods, reason = "the clock is paused")]
     tokio::time::sleep(Duration::from_millis(1200)).await;
     kv.put(put).await.unwrap();
     assert_eq!(alarms(&channel).await, [], "the alarm must clear without a disarm");
@@ -228,8 +249,10 @@ async fn alarms(channel: &Channel) -> Vec<AlarmType> {
 async fn an_entry_of_a_newer_level_stops_apply_but_not_the_process() {
     use etcd_state::command::{EntryBody, LEVEL, encode};
     let journal = journal();
-    let (one, channel) = start(&journal, "one").await;
-    let mut kv = KvClient::new(channel);
+    // This test waits for the request timeout, which the flag sets to 7 s.
+    let config = config("one", &["--election-timeout=1000"]);
+    let one = Adapter::start_on(config, Some(Arc::new(journal.clone()))).await.unwrap();
+    let mut kv = KvClient::connect(format!("http://{}", one.addresses[0])).await.unwrap();
     for _ in 0..5 {
         kv.put(PutRequest { key: bytes("a"), ..Default::default() }).await.unwrap();
     }
@@ -249,11 +272,7 @@ async fn an_entry_of_a_newer_level_stops_apply_but_not_the_process() {
 
     let page = async |path: &str| crate::transport::ask_http1(&one.addresses[0], path).await;
     let line = format!("[-]level failed: upgrade-needed: an entry needs level {level}");
-    let deadline = Instant::now() + Duration::from_secs(10);
-    while !page("/readyz").await.contains(&line) {
-        assert!(Instant::now() < deadline, "{}", page("/readyz").await);
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    eventually(&line, async || page("/readyz").await.contains(&line)).await.unwrap();
     assert!(page("/livez").await.starts_with("HTTP/1.1 200"));
     // Serializable reads still return what this adapter has.
     let range = RangeRequest { key: bytes("a"), serializable: true, ..Default::default() };
@@ -265,12 +284,8 @@ async fn an_entry_of_a_newer_level_stops_apply_but_not_the_process() {
     let refused = kv.range(RangeRequest { key: bytes("a"), ..Default::default() }).await.unwrap_err();
     assert_eq!(refused.message(), "etcdserver: request timed out");
     // Background work continues: the rows that the compaction made obsolete are flushed and dropped.
-    let deadline = Instant::now() + Duration::from_secs(15);
     let swept = format!("adapter_swept_revision {revision}\n");
-    while !page("/metrics").await.contains(&swept) {
-        assert!(Instant::now() < deadline, "{}", page("/metrics").await);
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    eventually(&swept, async || page("/metrics").await.contains(&swept)).await.unwrap();
     let metrics = page("/metrics").await;
     assert!(metrics.contains("adapter_versions 1\n"), "{metrics}");
 }
@@ -309,7 +324,7 @@ async fn if_two_adapters_disagree_the_older_one_rebuilds() {
     let (mut one, channel) = start(&journal, "one").await;
     KvClient::new(channel).put(PutRequest { key: bytes("a"), ..Default::default() }).await.unwrap();
     report_false_hash(&journal, "liar").await;
-    let ended = tokio::time::timeout(Duration::from_secs(5), one.failed()).await.unwrap();
+    let ended = tokio::time::timeout(PATIENCE, one.failed()).await.unwrap();
     assert!(ended.to_string().contains("differs from that of other adapters"), "{ended}");
 }
 
@@ -317,9 +332,11 @@ async fn if_two_adapters_disagree_the_older_one_rebuilds() {
 async fn the_majority_serves_and_reports_a_disagreement() {
     let journal = journal();
     let (one, first) = start(&journal, "one").await;
-    let (_other, _) = start(&journal, "other").await;
-    // Wait until the adapters have compared their state hashes, which they send in a status report every second.
-    tokio::time::sleep(Duration::from_millis(2500)).await;
+    let (other, _) = start(&journal, "other").await;
+    // The adapters must know that they agree, or the false hash would cause a tie.
+    one.shared.confirm().await.unwrap();
+    until_reported(&one).await;
+    until_reported(&other).await;
     report_false_hash(&journal, "liar").await;
     KvClient::new(first).put(PutRequest { key: bytes("a"), ..Default::default() }).await.unwrap();
     let metrics = crate::transport::ask_http1(&one.addresses[0], "/metrics").await;

@@ -8,6 +8,7 @@ use etcd_http2::frame::{self, PREFACE, flag, kind};
 use etcd_http2::fuzz;
 use etcd_replica::config::Config;
 use futures::future::join_all;
+use local_cluster::{PATIENCE, eventually};
 use prost::Message;
 use proto::etcd::watch_client::WatchClient;
 use proto::etcd::watch_request::RequestUnion;
@@ -18,7 +19,7 @@ use tokio::time::timeout;
 
 use crate::transport::ask_http1;
 use crate::users::{CHEAP_BCRYPT, Client, connect};
-use crate::world::{PATIENCE, World, bytes, config, from};
+use crate::world::{World, bytes, config, from};
 
 const MIB: usize = 1 << 20;
 /// Length of a message just below the default limit, in bytes.
@@ -165,14 +166,13 @@ async fn idle_streams_lock_out_no_user_of_a_higher_rank() {
 async fn a_watch_ends_if_its_client_leaves_in_the_middle_of_the_body() {
     let world = World::of(config(&[], "http://127.0.0.1:0")).await;
     let until_streams = async |count| {
-        while crate::answers::gauge(&world, "etcd_debugging_mvcc_watch_stream_total").await != count {
-            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
-        }
+        let has_count = async || crate::answers::gauge(&world, "etcd_debugging_mvcc_watch_stream_total").await == count;
+        eventually(&format!("{count} streams are open"), has_count).await.unwrap();
     };
     let mut socket = TcpStream::connect(&world.adapter.addresses[0]).await.unwrap();
     let request = "POST /v3/watch HTTP/1.1\r\nHost: a\r\nContent-Length: 100\r\n\r\n{}";
     socket.write_all(request.as_bytes()).await.unwrap();
-    timeout(PATIENCE, until_streams(1)).await.unwrap();
+    until_streams(1).await;
     drop(socket);
-    timeout(PATIENCE, until_streams(0)).await.expect("the stream stays without its client");
+    until_streams(0).await;
 }

@@ -12,6 +12,7 @@ use etcd_server::adapter::Adapter;
 use etcd_state::command::decode;
 use futures::StreamExt;
 use journal_client::{MemoryJournal, ReadJournal};
+use local_cluster::eventually;
 use proto::Position;
 use proto::authpb::Permission;
 use proto::authpb::permission::Type;
@@ -21,7 +22,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::faulty_journal::FaultyJournal;
 use crate::users::{CHEAP_BCRYPT, Client, connect};
-use crate::world::{PATIENCE, bytes, config};
+use crate::world::{bytes, config};
 
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
@@ -51,7 +52,7 @@ impl Partitioned {
         let adapter = Adapter::start_on(config, Some(Arc::new(faulty.clone()))).await.unwrap();
         let store = Partitioned { client: connect(&adapter), adapter, journal, faulty };
         assert_eq!(store.client.put(KUBERNETES_KEY).await, "");
-        until(async || store.partition_of(EVENT).is_some()).await;
+        eventually("the table is in force", async || store.partition_of(EVENT).is_some()).await.unwrap();
         store
     }
 
@@ -100,7 +101,7 @@ impl Partitioned {
         for essential_key in [NODE_LEASE, COMPACTOR_KEY] {
             let client = client.clone();
             essential.spawn(async move { client.error_of("KV/Put", put(essential_key, 600)).await });
-            until(async || self.appended(from, essential_key).await > 0).await;
+            eventually("the put is in flight", async || self.appended(from, essential_key).await > 0).await.unwrap();
         }
         let ahead = self.appended(from, key).await;
         assert!((MIB / 2..=MIB).contains(&ahead), "{key}: {ahead} bytes are in flight");
@@ -131,15 +132,6 @@ fn failing(put: PutRequest) -> TxnRequest {
     };
     let success = vec![RequestOp { request: Some(request_op::Request::RequestPut(put)) }];
     TxnRequest { compare: vec![compare], success, failure: Vec::new() }
-}
-
-async fn until(mut condition: impl AsyncFnMut() -> bool) {
-    let waiting = async {
-        while !condition().await {
-            sleep(Duration::from_millis(5)).await;
-        }
-    };
-    timeout(PATIENCE, waiting).await.expect("the condition never held");
 }
 
 #[tokio::test]
@@ -179,11 +171,12 @@ async fn canceled_and_failing_writes_count_until_they_are_applied() {
             }
         };
         let cancel = async || assert!(timeout(Duration::from_millis(2), write()).await.is_err());
-        until(async || {
+        eventually("the share is in flight", async || {
             cancel().await;
             store.appended(from, EVENT).await > MIB / 2
         })
-        .await;
+        .await
+        .unwrap();
         for _ in 0..50 {
             cancel().await;
         }
@@ -208,7 +201,7 @@ async fn callers_that_are_not_polled_keep_no_share() {
         stalled.push(call);
     }
     store.faulty.pause_tails(false);
-    until(async || store.adapter.shared.replica.proposer.depth().1 == 0).await;
+    eventually("no command waits", async || store.adapter.shared.replica.proposer.depth().1 == 0).await.unwrap();
     assert_eq!(store.client.error_of("KV/Put", put(EVENT, MIB + KIB)).await, "");
 }
 
@@ -220,6 +213,7 @@ async fn a_new_table_loses_no_waiting_write_and_no_permit() {
     let flood = async || {
         while !is_done.load(Ordering::Relaxed) {
             store.adapter.shared.txn(&Credentials::default(), failing(put(EVENT, 400 * KIB))).await.unwrap();
+            #[expect(clippy::disallowed_methods, reason = "limits the bytes that the flood adds to the journal")]
             sleep(Duration::from_millis(5)).await;
         }
     };
@@ -232,7 +226,8 @@ async fn a_new_table_loses_no_waiting_write_and_no_permit() {
         ] {
             let table = PutRequest { value: bytes(table), ..put(TABLE_KEY, 0) };
             assert_eq!(store.client.error_of("KV/Put", table).await, "");
-            until(async || store.partition_of(EVENT).as_deref() == partition).await;
+            let is_in_force = async || store.partition_of(EVENT).as_deref() == partition;
+            eventually("the table is in force", is_in_force).await.unwrap();
         }
         is_done.store(true, Ordering::Relaxed);
     };

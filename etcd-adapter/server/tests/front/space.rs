@@ -1,16 +1,16 @@
 //! Tests of writes that are refused for lack of space. There are three limits: the quota, the store's disk space, and
 //! the journal's disk space.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use etcd_replica::config::Config;
 use etcd_replica::process::store_space::Space;
 use etcd_server::adapter::Adapter;
 use journal_client::{Fate, MemoryJournal, Reason};
+use local_cluster::eventually;
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::lease_client::LeaseClient;
 use proto::etcd::maintenance_client::MaintenanceClient;
@@ -21,7 +21,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 use crate::faulty_journal::FaultyJournal;
-use crate::world::bytes;
+use crate::world::{bytes, calm};
 
 pub const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
@@ -46,7 +46,7 @@ impl Replica {
         let listen = "http://127.0.0.1:0";
         let args = ["etcd-adapter", "--journal-endpoints=127.0.0.1:1", "--data-dir", &data, "--name", name];
         let args = args.into_iter().chain(["--listen-client-urls", listen, "--advertise-client-urls", listen]);
-        let config = Config::load(args.chain(flags.iter().copied()), BTreeMap::new()).unwrap();
+        let config = calm(args.chain(flags.iter().copied()));
         let config = Config { space: fake_space, forget_after: Duration::from_secs(1), ..config };
         Replica::on(journal, dir, config).await
     }
@@ -102,13 +102,8 @@ impl Replica {
     }
 
     async fn until_puts_are(&self, refused: bool) {
-        for _ in 0..60 {
-            if self.put("probe", "").await.is_err() == refused {
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-        panic!("timed out waiting for puts with refused={refused}");
+        let holds = async || self.put("probe", "").await.is_err() == refused;
+        eventually(&format!("puts have refused={refused}"), holds).await.unwrap();
     }
 }
 
@@ -128,6 +123,7 @@ async fn an_adapter_short_of_disk_space_raises_nospace() {
 
     // There is space again, but as in etcd only an operator disarms the alarm.
     one.set_free_bytes(900_000);
+    #[expect(clippy::disallowed_methods, reason = "shows that the next check of the space changes no alarm")]
     tokio::time::sleep(Duration::from_millis(1500)).await;
     assert_eq!(one.put("b", "").await.unwrap_err().message(), NO_SPACE);
     one.disarm().await;
@@ -143,8 +139,7 @@ async fn an_alarm_disarmed_too_early_is_raised_again() {
     one.until_puts_are(true).await;
     one.disarm().await;
     assert_eq!(one.put("b", "").await.unwrap_err().message(), NO_SPACE);
-    tokio::time::sleep(Duration::from_millis(1500)).await;
-    assert_eq!(one.alarms().await, 1);
+    eventually("the alarm is raised again", async || one.alarms().await == 1).await.unwrap();
 }
 
 /// An adapter that is short of disk space must sweep (delete) the compacted versions from its store before it raises
@@ -160,6 +155,7 @@ async fn garbage_is_swept_before_nospace_is_raised() {
     }
     one.free_space("k").await;
     let one = one.restart(&journal).await;
+    #[expect(clippy::disallowed_methods, reason = "shows that the next check of the space changes no alarm")]
     tokio::time::sleep(Duration::from_millis(1500)).await;
     assert_eq!(one.alarms().await, 0);
     one.put("k", "").await.unwrap();
@@ -171,13 +167,8 @@ async fn a_full_store_is_opened_again_without_its_ballast() {
     let one = Replica::start(&journal, "one", &[]).await;
     one.put("a", "v").await.unwrap();
     let ballast = one.dir.path().join("ballast");
-    for _ in 0..50 {
-        if ballast.exists() {
-            break;
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    assert_eq!(std::fs::metadata(&ballast).unwrap().len(), 50_000);
+    let is_written = async || std::fs::metadata(&ballast).is_ok_and(|file| file.len() == 50_000);
+    eventually("the ballast has 50,000 bytes", is_written).await.unwrap();
     one.set_free_bytes(0);
     let one = one.restart(&journal).await;
     assert!(!ballast.exists());
@@ -213,6 +204,7 @@ async fn an_adapter_clears_only_its_own_nospace_alarm() {
     // enough space, does not disarm the alarm of `one`.
     for _ in 0..15 {
         assert_eq!(two.put("probe", "").await.unwrap_err().message(), NO_SPACE);
+        #[expect(clippy::disallowed_methods, reason = "shows that something does not happen")]
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     one.set_free_bytes(900_000);
@@ -232,18 +224,16 @@ async fn a_compaction_and_a_disarm_end_the_quota_alarm() {
         }
     }
     assert_eq!(refused.expect("the quota must refuse a put").message(), NO_SPACE);
+    let began = Instant::now();
     one.free_space("k").await;
     one.disarm().await;
     // The compacted versions count towards the quota a little longer, because they are kept for reads in progress. Keep
     // writing meanwhile, as API servers do. These puts are refused, but must not raise the alarm again.
-    let mut refused = 0;
-    while let Err(status) = one.put("k", &value).await {
-        assert_eq!(status.message(), NO_SPACE);
-        refused += 1;
-        assert!(refused < 50, "puts are still refused");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    assert!(refused > 0, "no put was refused after the disarm");
+    let accepted = async || one.put("k", &value).await.inspect_err(|status| assert_eq!(status.message(), NO_SPACE));
+    eventually("a put is accepted", accepted).await.unwrap();
+    #[expect(clippy::disallowed_methods, reason = "a slow machine cannot break a lower bound")]
+    let took = began.elapsed();
+    assert!(took >= one.config.forget_after, "the compacted versions counted for only {took:?}");
 }
 
 /// Leases count towards the quota because, like keys, they take space in memory and in the store.

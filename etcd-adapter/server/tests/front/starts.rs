@@ -1,10 +1,9 @@
 //! Tests of an adapter's start: which state the adapter continues from, which requests it answers while it starts, and
 //! when it refuses to start.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, Mutex, mpsc};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use etcd_replica::config::Config;
 use etcd_replica::env::{DataDirectory, Env, InMemory};
@@ -12,16 +11,19 @@ use etcd_replica::store::{Store, StoreError};
 use etcd_server::adapter::Adapter;
 use futures::StreamExt;
 use journal_client::{Journal, MemoryJournal, ReadJournal, Registered};
+use local_cluster::{PATIENCE, eventually};
 use proto::Position;
 use proto::etcd::PutRequest;
 use proto::etcd::kv_client::KvClient;
 use tokio::net::UnixStream;
+use tokio::time::Instant;
 use tonic::transport::Endpoint;
 
 use crate::checkpoint::Checkpoints;
 use crate::faulty_journal::FaultyJournal;
+use crate::simulated::Simulated;
 use crate::transport::{ask, ask_http1};
-use crate::world::{bytes, noise};
+use crate::world::{bytes, calm, noise};
 
 /// The configuration of an adapter with its store in this directory. The journal is passed separately.
 fn config(dir: &Path, flag: &str) -> Config {
@@ -29,7 +31,11 @@ fn config(dir: &Path, flag: &str) -> Config {
     let listen = "http://127.0.0.1:0";
     let args = ["etcd-adapter", "--journal-endpoints=127.0.0.1:1", "--data-dir", &data, flag];
     let args = args.into_iter().chain(["--listen-client-urls", listen, "--advertise-client-urls", listen]);
-    Config::load(args, BTreeMap::new()).unwrap()
+    calm(args)
+}
+
+async fn connect(socket: &Path) -> UnixStream {
+    eventually("the adapter listens", async || UnixStream::connect(socket).await).await.unwrap()
 }
 
 async fn refusal(flag: &str, faulty: FaultyJournal) -> String {
@@ -61,25 +67,34 @@ async fn the_store_is_reopened_and_only_what_came_since_is_replayed() {
 /// The identity (a random number in the data directory) shows that the restarted adapter is the one that crashed, so it
 /// gets its name back at once. An adapter with the same name but another identity would wait 3.5 s to find out whether
 /// the crashed adapter still runs.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
+#[expect(clippy::disallowed_methods, reason = "the clock is paused")]
 async fn srv_7_an_adapter_has_its_name_back_at_once_after_a_crash() {
+    let journal = MemoryJournal::new("starts");
+    let crashed = Simulated::start(&journal, "one", Arc::default(), &[]).await;
+    crashed.adapter.abandon().await;
+    for (store, has_identity) in [(crashed.kept, true), (Arc::default(), false)] {
+        let began = Instant::now();
+        let next = Simulated::start(&journal, "one", store, &[]).await;
+        assert_eq!(began.elapsed() < Duration::from_secs(1), has_identity, "{:?}", began.elapsed());
+        next.adapter.abandon().await;
+    }
+}
+
+#[tokio::test]
+async fn the_identity_in_the_data_directory_survives_a_crash() {
     let journal = MemoryJournal::new("starts");
     let dir = tempfile::tempdir().unwrap();
     let config = config(dir.path(), "--name=one");
-    let start =
-        async || Adapter::start_on(config.clone(), Some(Arc::new(FaultyJournal::wrap(&journal)))).await.unwrap();
-    start().await.abandon().await;
-    let mut best = Duration::MAX;
-    // Take the fastest of three starts, because a single start may hit a moment in which the machine is busy.
-    for _ in 0..3 {
-        let began = Instant::now();
-        let adapter = start().await;
+    let mut identities = Vec::new();
+    for _ in 0..2 {
+        let adapter = Adapter::start_on(config.clone(), Some(Arc::new(FaultyJournal::wrap(&journal)))).await.unwrap();
         let answer = ask_http1(&adapter.addresses[0], "/readyz").await;
         assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
-        best = best.min(began.elapsed());
         adapter.abandon().await;
+        identities.push(etcd_replica::boot::identity(&config, &Env::default()).unwrap());
     }
-    assert!(best < Duration::from_secs(2), "ready after {best:?}");
+    assert_eq!(identities[0], identities[1]);
 }
 
 /// A data directory whose store opens only when the test permits it. Opening fails if the permission takes too long.
@@ -88,7 +103,7 @@ struct Slow(Mutex<Option<mpsc::Receiver<()>>>, InMemory);
 impl DataDirectory for Slow {
     fn open(&self) -> Result<Store, StoreError> {
         if let Some(permission) = self.0.lock().unwrap().take() {
-            let received = permission.recv_timeout(Duration::from_secs(5));
+            let received = permission.recv_timeout(PATIENCE);
             received.map_err(|_| StoreError::Engine("no call was answered meanwhile".into()))?;
         }
         self.1.open()
@@ -125,12 +140,7 @@ async fn probes_are_answered_while_the_store_opens_slowly() {
     };
     let faulty = FaultyJournal::wrap(&MemoryJournal::new("starts"));
     let starting = tokio::spawn(Adapter::start_in(config, env, Some(Arc::new(faulty)), None));
-    let stream = loop {
-        match UnixStream::connect(&socket).await {
-            Ok(stream) => break stream,
-            Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
-        }
-    };
+    let stream = connect(&socket).await;
     let alive = ask(stream, "/livez").await;
     assert!(alive.starts_with("HTTP/1.1 200"), "{alive}");
     permit.send(()).expect("the store must still wait for the permission");
@@ -158,24 +168,14 @@ async fn pages_show_how_much_of_a_checkpoint_is_loaded() {
     let faulty = FaultyJournal::wrap(&journal);
     faulty.pause_tails(true);
     let starting = tokio::spawn(Adapter::start_on(config, Some(Arc::new(faulty.clone()))));
-    let page = async |path: &str| loop {
-        match UnixStream::connect(&socket).await {
-            Ok(stream) => break ask(stream, path).await,
-            Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
-        }
-    };
+    let page = async |path: &str| ask(connect(&socket).await, path).await;
     let checkpoint = journal.describe().await.unwrap().checkpoints.remove(0);
     let Registered { bytes, end, .. } = checkpoint.registered.unwrap();
     let mut runs = journal.checkpoint(checkpoint.id).tail(Position(1)).await.unwrap();
     let mut loaded = 0;
     loop {
         let metrics = format!("adapter_checkpoint_loaded_bytes {loaded}\n");
-        let shown = async {
-            while !page("/metrics").await.contains(&metrics) {
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
-        };
-        tokio::time::timeout(Duration::from_secs(20), shown).await.expect(&metrics);
+        eventually(&metrics, async || page("/metrics").await.contains(&metrics)).await.unwrap();
         assert!(page("/metrics").await.contains(&format!("adapter_checkpoint_bytes {bytes}\n")));
         let [part, all] = [loaded, bytes].map(|bytes| format!("{:.0}", bytes as f64 / 1e6));
         let line = format!("starting: loading the checkpoint at {position}: {part} of {all} MB, ");

@@ -10,6 +10,7 @@ use bytes::{Buf, Bytes};
 use etcd_server::gateway::ROUTES;
 use http::HeaderMap;
 use http_body_util::{BodyExt, Full};
+use local_cluster::PATIENCE;
 use prost::encoding::{WireType, decode_key, decode_varint, encode_key, encode_varint};
 use proto::etcd::{LeaseGrantRequest, PutRequest};
 use proto::schema::{self, Field, Kind, METHODS, Message, Method};
@@ -19,7 +20,7 @@ use tower::ServiceExt;
 
 use crate::transport::ask_http1;
 use crate::users::{CHEAP_BCRYPT, Client, connect};
-use crate::world::{PATIENCE, World, bytes};
+use crate::world::{World, bytes};
 
 /// Fields that `SECURITY.md` lists as visible to all callers: the store's size and the journal's length. The revision
 /// is visible too, but is compared, because the test gives both stores the same number of writes.

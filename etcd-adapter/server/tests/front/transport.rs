@@ -11,6 +11,7 @@ use etcd_server::front::connection::{Stream, admitted, certificates};
 use hyper_util::rt::TokioIo;
 use journal_client::Tls;
 use journal_client::tls::{Clients, FrontTls, Identity, PresentsCertificate, Role, TlsOptions};
+use local_cluster::{PATIENCE, eventually};
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::lease_client::LeaseClient;
 use proto::etcd::watch_client::WatchClient;
@@ -212,7 +213,7 @@ pub async fn secured(
             tokio_rustls::TlsConnector::from(config).connect(server, stream).await.map(TokioIo::new)
         }
     });
-    let endpoint = Endpoint::from_static("http://localhost").connect_timeout(Duration::from_secs(2));
+    let endpoint = Endpoint::from_static("http://localhost").connect_timeout(PATIENCE);
     endpoint.connect_with_connector(connector).await.map_err(|error| format!("{error:?}"))
 }
 
@@ -240,6 +241,7 @@ async fn certificates_are_demanded_and_replaced_without_a_restart() {
     assert!(bare.is_err(), "a client without a certificate was accepted");
     assert!(secured(&address, &ca, "new.example", cert_and_key()).await.is_err());
 
+    #[expect(clippy::disallowed_methods, reason = "the new files need a later time of modification")]
     tokio::time::sleep(Duration::from_millis(20)).await;
     authority.issue("server", "new.example");
     reads(secured(&address, &ca, "new.example", cert_and_key()).await.unwrap()).await.unwrap();
@@ -265,12 +267,8 @@ async fn certificate_expiry_and_tls_failures_are_reported() {
     assert_eq!((expiry, before.reload_failed), (Some(before.ends as f64), false));
 
     assert!(secured(&adapter.addresses[0], &authority.path("ca.pem"), "other.example", None).await.is_err());
-    let counted = async {
-        while value_of("adapter_tls_failures_total").await == Some(0.0) {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(10), counted).await.expect("the refused connection is counted");
+    let counted = async || value_of("adapter_tls_failures_total").await > Some(0.0);
+    eventually("the refused connection is counted", counted).await.unwrap();
 
     std::fs::write(&server.identity.cert, "half a certifi").unwrap();
     let after = certificates.certificate().unwrap();

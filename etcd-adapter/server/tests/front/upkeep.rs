@@ -1,6 +1,5 @@
 //! Maintenance: automatic compaction (done by the leading adapter), defragmentation, and snapshots.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,23 +8,21 @@ use etcd_server::adapter::Adapter;
 use etcd_state::command::LEVEL;
 use etcd_state::mvcc::State;
 use journal_client::MemoryJournal;
+use local_cluster::{PATIENCE, eventually};
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::maintenance_client::MaintenanceClient;
 use proto::etcd::{DefragmentRequest, HashKvRequest, MoveLeaderRequest, PutRequest, SnapshotRequest, StatusRequest};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
-use crate::world::{PATIENCE, World, bytes, config};
+use crate::simulated::Simulated;
+use crate::world::{World, bytes, config};
 
+/// Starts an adapter for a test that pauses the clock. In real time, a pause of 700 ms would move the leadership.
 async fn start(journal: &MemoryJournal, name: &str, flags: &[&str]) -> (Adapter, Channel) {
-    let listen = "http://127.0.0.1:0";
-    let args = ["etcd-adapter", "--ephemeral", "--name", name, "--listen-client-urls", listen];
-    let args = args.into_iter().chain(["--advertise-client-urls", listen]).chain(flags.iter().copied());
-    let config = Config::load(args, BTreeMap::new()).unwrap();
-    let adapter = Adapter::start_on(config, Some(Arc::new(journal.clone()))).await.unwrap();
-    let channel = Endpoint::from_shared(format!("http://{}", adapter.addresses[0])).unwrap().connect_lazy();
+    let Simulated { adapter, channel, .. } = Simulated::start(journal, name, Arc::default(), flags).await;
     (adapter, channel)
 }
 
@@ -34,7 +31,8 @@ async fn compact_revision(channel: &Channel) -> i64 {
     MaintenanceClient::new(channel.clone()).hash_kv(request).await.unwrap().into_inner().compact_revision
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
+#[expect(clippy::disallowed_methods, reason = "the clock is paused")]
 async fn kv_c5_only_the_adapter_that_leads_compacts_by_itself() {
     let journal = MemoryJournal::new("upkeep");
     let (_one, first) = start(&journal, "leads", &[]).await;
@@ -48,13 +46,7 @@ async fn kv_c5_only_the_adapter_that_leads_compacts_by_itself() {
     let status = MaintenanceClient::new(second.clone()).status(StatusRequest {}).await.unwrap().into_inner();
     let target_id = status.header.unwrap().member_id;
     MaintenanceClient::new(first.clone()).move_leader(MoveLeaderRequest { target_id }).await.unwrap();
-    for _ in 0..80 {
-        if compact_revision(&first).await == 11 {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    panic!("the compact revision stays at {}", compact_revision(&first).await);
+    eventually("the new leader compacts", async || compact_revision(&first).await == 11).await.unwrap();
 }
 
 /// The member that this adapter considers the leader, and the term.
@@ -63,7 +55,7 @@ async fn leader(channel: &Channel) -> (u64, u64) {
     (status.leader, status.raft_term)
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn cl_6_another_member_leads_after_the_leader_stops() {
     let journal = MemoryJournal::new("upkeep");
     let (one, _) = start(&journal, "one", &[]).await;
@@ -73,12 +65,9 @@ async fn cl_6_another_member_leads_after_the_leader_stops() {
     let (first, second, last) = (id(&one), id(&two), id(&three));
     assert_eq!(leader(&channel).await, (first, 2));
     let until_leads = async |member: u64, term: u64| {
-        let leads = async {
-            while leader(&channel).await != (member, term) {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-        };
-        tokio::time::timeout(Duration::from_secs(10), leads).await.expect("the member must become leader");
+        let leads = async || leader(&channel).await == (member, term);
+        let waited = tokio::time::timeout(Duration::from_secs(10), eventually("the member leads", leads));
+        waited.await.unwrap().unwrap();
     };
     let stopped = tokio::spawn(one.shutdown());
     until_leads(second, 3).await;
@@ -96,15 +85,11 @@ async fn start_at_level(journal: &MemoryJournal, name: &str, level: u32, level_w
 }
 
 async fn until(adapter: &Adapter, holds: impl Fn(&State) -> bool) {
-    let reached = async {
-        while !adapter.shared.replica.view.with_state(&holds) {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(60), reached).await.expect("the state is not reached");
+    eventually("the state is reached", async || adapter.shared.replica.view.with_state(&holds)).await.unwrap();
 }
 
 #[tokio::test]
+#[expect(clippy::disallowed_methods, reason = "a slow machine cannot break a lower bound")]
 async fn the_level_rises_after_the_wait() {
     let (journal, began, wait) = (MemoryJournal::new("upkeep"), Instant::now(), Duration::from_secs(2));
     let one = start_at_level(&journal, "one", LEVEL + 1, wait).await;

@@ -23,7 +23,7 @@ use tower::ServiceExt;
 
 use crate::faulty_journal::FaultyJournal;
 use crate::transport::{Authority, ask, ask_http1, secured, start_secured};
-use crate::world::{Watching, World, bytes, config, from};
+use crate::world::{Watching, World, bytes, config, from, until_started};
 
 pub const ANONYMOUS: &str = "etcdserver: user name is empty";
 pub const DENIED: &str = "etcdserver: permission denied";
@@ -304,7 +304,7 @@ async fn au_9_a_token_is_valid_on_every_adapter() {
     let alice = connect(&one).log_in("alice", "alice").await.unwrap();
     let on_two = Client { channel: connect(&two).channel, ..alice };
     let put = tokio::spawn(async move { (on_two.put("a/1").await, on_two) });
-    tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+    until_started(&two, "Put", 2).await;
     faulty.pause_tails(false);
     let (error, on_two) = put.await.unwrap();
     assert_eq!(error, "");
@@ -449,7 +449,7 @@ async fn au_11_a_write_sent_before_auth_enable_is_refused_after_it() {
     connect(&one).enable_auth().await;
     let late = connect(&two);
     let put = tokio::spawn(async move { late.put("b").await });
-    tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+    until_started(&two, "Put", 1).await;
     faulty.pause_tails(false);
     assert_eq!(put.await.unwrap(), ANONYMOUS);
 }

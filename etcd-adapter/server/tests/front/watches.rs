@@ -1,6 +1,6 @@
 //! Tests of the rules of etcd's Watch service.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use etcd_replica::config::Config;
 use futures::StreamExt;
@@ -8,6 +8,7 @@ use prost::Message;
 use proto::etcd::watch_create_request::FilterType;
 use proto::etcd::*;
 use proto::mvccpb::event::EventType;
+use tokio::time::Instant;
 
 use crate::world::{World, bytes, config, from, key_value_revision};
 
@@ -83,9 +84,9 @@ async fn w_7_a_start_below_the_compaction_is_created_and_then_ended() {
     assert_eq!(key_value_revision(&response.events[0]), ("a".into(), String::new(), gone));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn w_8_a_start_in_the_future_gets_no_older_event() {
-    let mut world = World::with(&["--watch-progress-notify-interval=100ms"]).await;
+    let mut world = World::simulated(&["--watch-progress-notify-interval=100ms"]).await;
     let now = world.put("a", "1").await;
     let mut watching = world.watch().await;
     watching.create(WatchCreateRequest { progress_notify: true, ..from("a", now + 3) }).await;
@@ -275,9 +276,9 @@ async fn w_13_fragments_of_a_revision_are_contiguous() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn w_14_quiet_watchers_get_progress() {
-    let mut world = World::with(&["--watch-progress-notify-interval=200ms"]).await;
+    let mut world = World::simulated(&["--watch-progress-notify-interval=200ms"]).await;
     let mut watching = world.watch().await;
     watching.create(WatchCreateRequest { progress_notify: true, ..from("a", 0) }).await;
     let revision = world.put("elsewhere", "1").await;
@@ -286,29 +287,25 @@ async fn w_14_quiet_watchers_get_progress() {
     assert_eq!((progress.watch_id, progress.header.unwrap().revision), (0, revision));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
+#[expect(clippy::disallowed_methods, reason = "the clock is paused")]
 async fn w_14_an_event_replaces_the_next_progress_message() {
-    let mut world = World::with(&["--watch-progress-notify-interval=200ms"]).await;
+    let mut world = World::simulated(&["--watch-progress-notify-interval=200ms"]).await;
     let mut watching = world.watch().await;
     watching.create(WatchCreateRequest { progress_notify: true, ..from("a", 0) }).await;
     // The progress timer ticks every 200 ms. After an event it must skip one tick, so two progress messages are then
-    // about 400 ms apart. Try several rounds, because a pause of the machine can delay a tick and spoil a round.
-    for _ in 0..5 {
-        watching.next().await;
-        let tick = Instant::now();
-        world.put("a", "1").await;
-        watching.events(1).await;
-        assert!(watching.next().await.events.is_empty());
-        if tick.elapsed() > Duration::from_millis(300) {
-            return;
-        }
-    }
-    panic!("there is progress at every tick");
+    // 400 ms apart.
+    watching.next().await;
+    let tick = Instant::now();
+    world.put("a", "1").await;
+    watching.events(1).await;
+    assert!(watching.next().await.events.is_empty());
+    assert_eq!(tick.elapsed(), Duration::from_millis(400));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn w_14_a_reused_watch_id_gets_progress() {
-    let world = World::with(&["--watch-progress-notify-interval=200ms"]).await;
+    let world = World::simulated(&["--watch-progress-notify-interval=200ms"]).await;
     let mut watching = world.watch().await;
     let request = WatchCreateRequest { watch_id: 5, progress_notify: true, ..from("a", 0) };
     watching.create(request.clone()).await;

@@ -1,11 +1,15 @@
 //! Common parts of the tests: an adapter, and clients of all its services.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use etcd_replica::config::Config;
 use etcd_server::adapter::Adapter;
+use etcd_state::mvcc::State;
+use journal_client::MemoryJournal;
+use local_cluster::{PATIENCE, eventually};
 use proto::etcd::kv_client::KvClient;
 use proto::etcd::lease_client::LeaseClient;
 use proto::etcd::watch_client::WatchClient;
@@ -16,8 +20,12 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Status, Streaming};
 
-/// How long a test waits for something that must happen. It only ends a test that would otherwise hang.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+use crate::simulated::Simulated;
+use crate::transport::ask_http1;
+
+/// Raises the request timeout from 7 s to 45 s, so that a slow machine fails no call. The least TTL of a lease rises to
+/// 30 s. A test of either value gives the flag again, or uses a [`Simulated`] adapter.
+pub const CALM: &str = "--election-timeout=20000";
 
 pub struct World {
     pub adapter: Adapter,
@@ -40,6 +48,16 @@ impl World {
         let adapter = Adapter::start(config).await.unwrap();
         let channel = Endpoint::from_shared(format!("http://{}", adapter.addresses[0])).unwrap();
         let channel = channel.tcp_nodelay(true).connect().await.unwrap();
+        World::on(adapter, channel)
+    }
+
+    /// An adapter for a test that pauses the clock.
+    pub async fn simulated(flags: &[&str]) -> World {
+        let simulated = Simulated::start(&MemoryJournal::new("simulated"), "one", Arc::default(), flags).await;
+        World::on(simulated.adapter, simulated.channel)
+    }
+
+    fn on(adapter: Adapter, channel: Channel) -> World {
         World {
             adapter,
             kv: KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX),
@@ -78,7 +96,36 @@ pub async fn start(flags: &[&str], listen: &str) -> Adapter {
 
 pub fn config(flags: &[&str], listen: &str) -> Config {
     let args = ["etcd-adapter", "--ephemeral", "--listen-client-urls", listen, "--advertise-client-urls", listen];
-    Config::load(args.iter().chain(flags).copied(), BTreeMap::new()).unwrap()
+    calm(args.iter().chain(flags).copied())
+}
+
+/// The configuration for this command line, with [`CALM`] as its first flag.
+pub fn calm(args: impl IntoIterator<Item = impl Into<String>>) -> Config {
+    let mut args: Vec<String> = args.into_iter().map(Into::into).collect();
+    args.insert(1, CALM.to_owned());
+    Config::load(args, BTreeMap::new()).unwrap()
+}
+
+/// Waits until the adapter has started `count` calls of this gRPC method.
+pub async fn until_started(adapter: &Adapter, method: &str, count: usize) {
+    let metric = format!("grpc_server_started_total{{grpc_method=\"{method}\",");
+    let value = format!(" {count}");
+    let has_started = async || {
+        let page = ask_http1(&adapter.addresses[0], "/metrics").await;
+        page.lines().any(|line| line.starts_with(&metric) && line.ends_with(&value))
+    };
+    eventually(&format!("call {count} of {method} has started"), has_started).await.unwrap();
+}
+
+/// Waits until the adapter has applied a status report of every running adapter about its present state or a later one.
+pub async fn until_reported(adapter: &Adapter) {
+    let view = &adapter.shared.replica.view;
+    let present = view.applied();
+    let all_reported = |state: &State| {
+        let mut reports = state.producers().values().map(|producer| producer.status_report);
+        reports.all(|report| report.is_some_and(|report| report.applied >= present))
+    };
+    eventually("all adapters have reported", async || view.with_state(all_reported)).await.unwrap();
 }
 
 pub fn bytes(text: &str) -> Bytes {
@@ -149,11 +196,7 @@ impl Watching {
     }
 
     pub async fn next(&mut self) -> WatchResponse {
-        self.next_within(PATIENCE).await
-    }
-
-    pub async fn next_within(&mut self, limit: Duration) -> WatchResponse {
-        let next = tokio::time::timeout(limit, self.responses.message()).await;
+        let next = tokio::time::timeout(PATIENCE, self.responses.message()).await;
         next.expect("one more response").unwrap().expect("the stream must stay open")
     }
 

@@ -1,13 +1,12 @@
 //! A client of the JSON gateway over one HTTP/1.1 connection.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use http::{Request, Response};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
+use local_cluster::PATIENCE;
 use serde_json::Value;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -44,7 +43,7 @@ impl Client {
         }
         self.requests.ready().await.unwrap();
         let request = request.body(Full::from(body.to_owned())).unwrap();
-        timeout(Duration::from_secs(10), self.requests.send_request(request)).await.expect("an answer").unwrap()
+        timeout(PATIENCE, self.requests.send_request(request)).await.expect("an answer").unwrap()
     }
 
     /// Sends a request, and returns the HTTP status and the response body. If `body` is empty, the request is a GET.
@@ -90,7 +89,7 @@ impl Lines {
     pub async fn next(&mut self) -> Value {
         let mut line = Vec::new();
         while !line.ends_with(b"\n") {
-            let frame = timeout(Duration::from_secs(5), self.body.frame()).await.expect("one more line");
+            let frame = timeout(PATIENCE, self.body.frame()).await.expect("one more line");
             line.extend(frame.expect("the stream must stay open").unwrap().into_data().unwrap());
         }
         serde_json::from_slice(&line).unwrap()

@@ -16,6 +16,7 @@ use tokio::time::timeout;
 
 use crate::world::{World, bytes};
 use client::Client;
+use local_cluster::{PATIENCE, eventually};
 
 /// The gateway refuses each of these requests before its last chunk has arrived. The connection must still serve the
 /// next request.
@@ -28,9 +29,10 @@ async fn gw_3_a_connection_outlives_a_request_that_is_refused_early() {
         socket.write_all(format!("{head}2\r\n[]\r\n").as_bytes()).await.unwrap();
         let mut response = Vec::new();
         while !response.contains(&b'}') {
-            let read = timeout(Duration::from_secs(10), socket.read_buf(&mut response)).await.unwrap();
+            let read = timeout(PATIENCE, socket.read_buf(&mut response)).await.unwrap();
             assert!(read.is_ok_and(|bytes| bytes > 0), "the connection was closed before {path}");
         }
+        #[expect(clippy::disallowed_methods, reason = "gives a faulty gateway the time to close the connection")]
         tokio::time::sleep(Duration::from_millis(50)).await;
         socket.write_all(b"0\r\n\r\n").await.unwrap();
     }
@@ -71,14 +73,14 @@ async fn gw_4_requests_and_responses_of_a_stream_may_alternate() {
         socket.write_all(b"8\r\n{\"ID\":7}\r\n").await.unwrap();
         while read.matches(r#""ID":"7","TTL":"600"}}"#).count() < count {
             let mut piece = [0; 1000];
-            let length = timeout(Duration::from_secs(5), socket.read(&mut piece)).await.expect("an answer").unwrap();
+            let length = timeout(PATIENCE, socket.read(&mut piece)).await.expect("an answer").unwrap();
             read += std::str::from_utf8(&piece[..length]).unwrap();
         }
     }
     socket.write_all(b"0\r\n\r\n").await.unwrap();
     while !read.ends_with("\r\n0\r\n\r\n") {
         let mut piece = [0; 1000];
-        let length = timeout(Duration::from_secs(5), socket.read(&mut piece)).await.expect("the end").unwrap();
+        let length = timeout(PATIENCE, socket.read(&mut piece)).await.expect("the end").unwrap();
         read += std::str::from_utf8(&piece[..length]).unwrap();
     }
 }
@@ -98,8 +100,8 @@ async fn gw_5_a_lock_waiter_may_time_out_or_leave() {
     assert!(timeout(Duration::from_millis(100), leaves.ask("/v3/lock/lock", second)).await.is_err());
     drop(leaves);
     let contenders = RangeRequest { key: bytes("lock/"), range_end: bytes("lock0"), ..Default::default() };
-    let alone = async { while world.range(contenders.clone()).await.unwrap().count > 1 {} };
-    timeout(Duration::from_secs(8), alone).await.expect("both waiters must leave the queue");
+    let alone = async || world.range(contenders.clone()).await.unwrap().count == 1;
+    eventually("both waiters leave the queue", alone).await.unwrap();
 }
 
 #[tokio::test]
@@ -150,7 +152,7 @@ async fn gw_4_a_stream_fails_if_one_of_its_requests_is_refused() {
     let world = World::new().await;
     let body = json!({ "create_request": { "key": STANDARD.encode(vec![b'x'; 8_000_000]) } }).to_string();
     let mut client = Client::of(&world).await;
-    let (status, answer) = timeout(Duration::from_secs(20), client.ask("/v3/watch", &body)).await.expect("an answer");
+    let (status, answer) = timeout(PATIENCE, client.ask("/v3/watch", &body)).await.expect("an answer");
     assert!(status == 429 && answer.to_string().contains("received message larger than max"), "{status} {answer}");
 }
 
