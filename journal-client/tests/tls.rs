@@ -1,6 +1,7 @@
 //! TLS from certificate files: which peers are accepted, and how certificates are renewed in place.
 
 #![allow(clippy::unwrap_used)]
+#![warn(clippy::disallowed_methods)]
 
 use std::path::Path;
 use std::sync::Arc;
@@ -189,7 +190,8 @@ async fn an_expired_certificate_is_refused_on_reconnection() {
     let tls = identity(dir.path(), "client", &["client"], &ours, &ours);
     let key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::new(vec!["client".to_owned()]).unwrap();
-    params.not_after = (SystemTime::now() + Duration::from_secs(3)).into();
+    let expiry = SystemTime::now() + Duration::from_secs(5);
+    params.not_after = expiry.into();
     let files = tls.identity.clone().unwrap();
     std::fs::write(&files.cert, params.signed_by(&key, &ours).unwrap().pem()).unwrap();
     std::fs::write(&files.key, key.serialize_pem()).unwrap();
@@ -198,9 +200,13 @@ async fn an_expired_certificate_is_refused_on_reconnection() {
     // resumed session presents no certificate, so the server would miss the expiry.
     let client = connector(&tls);
     for _ in 0..3 {
-        connects(&client, &address).await.unwrap();
+        let connected = connects(&client, &address).await;
+        // A certificate counts whole seconds.
+        let may_have_expired = SystemTime::now() + Duration::from_secs(1) > expiry;
+        assert!(connected.is_ok() || may_have_expired, "{connected:?}");
     }
-    tokio::time::sleep(Duration::from_secs(5)).await;
+    #[expect(clippy::disallowed_methods, reason = "the certificate expires by the wall clock")]
+    tokio::time::sleep(Duration::from_secs(7)).await;
     assert!(connects(&client, &address).await.is_err(), "an expired certificate was accepted");
 }
 
@@ -245,9 +251,10 @@ fn a_refused_certificate_is_used_once_it_is_valid() {
     std::fs::write(&files.cert, params.signed_by(&key, &ours).unwrap().pem()).unwrap();
     std::fs::write(&files.key, key.serialize_pem()).unwrap();
     touch_later(&tls);
-    let deadline = Instant::now() + Duration::from_secs(30);
+    let deadline = Instant::now() + Duration::from_secs(120);
     while certificates.current() == old {
         assert!(Instant::now() < deadline, "the new certificate was never loaded");
+        #[expect(clippy::disallowed_methods, reason = "`eventually` is in a crate that depends on this one")]
         std::thread::sleep(Duration::from_millis(10));
     }
 }

@@ -98,6 +98,8 @@ pub(crate) async fn reload_rules(rules: Rules, path: std::path::PathBuf, every: 
 
 #[cfg(test)]
 mod tests {
+    use local_cluster::eventually;
+
     use super::*;
     use crate::api::caller::Caller;
     use crate::api::rules::Action;
@@ -110,15 +112,11 @@ mod tests {
         let read_for_all = "[[rule]]\nwho = [\"*\"]\nmay = [\"read\"]\njournals = [\"*\"]";
         let rules = Rules::parse(&path, read_for_all, None).unwrap();
         std::fs::write(&path, "").unwrap();
-        let denied = async {
-            while rules.decide(&Caller::Anonymous, Action::Read, "a").is_ok() {
-                tokio::time::sleep(Duration::from_millis(1)).await;
-            }
-        };
+        let denied = async || rules.decide(&Caller::Anonymous, Action::Read, "a").is_err();
         let env = Env::production(Arc::new(RealFs));
         tokio::select! {
             () = reload_rules(rules.clone(), path, Duration::from_millis(1), env) => {}
-            denied = tokio::time::timeout(Duration::from_secs(10), denied) => denied.unwrap(),
+            denied = eventually("a read is denied", denied) => denied.unwrap(),
         }
     }
 }

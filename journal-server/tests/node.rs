@@ -1,6 +1,7 @@
 //! The server as a process of its own, without a cluster.
 
 #![allow(clippy::unwrap_used)]
+#![warn(clippy::disallowed_methods)]
 
 use std::fs::OpenOptions;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -13,6 +14,7 @@ use std::time::{Duration, SystemTime};
 use journal_log::disk::real::RealFs;
 use journal_server::identity::NodeFile;
 use journal_server::process::fatal::ExitReason;
+use local_cluster::PATIENCE;
 use proto::{JournalId, NodeId};
 use rcgen::{CertificateParams, KeyPair};
 
@@ -82,7 +84,7 @@ fn a_node_answers_while_its_log_is_stuck() {
     while log.write_all(&[b'\n'; 4096]).is_ok() {}
     let ask = |request: &str| {
         let mut connection = TcpStream::connect(&node.address).unwrap();
-        connection.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+        connection.set_read_timeout(Some(PATIENCE)).unwrap();
         connection.write_all(request.as_bytes()).unwrap();
         let mut answer = String::new();
         connection.read_to_string(&mut answer).map(|_| answer)
@@ -101,7 +103,8 @@ fn a_node_with_an_incomplete_directory_does_not_start() {
     let (file, groups) = (dir.path().join("node"), dir.path().join("groups"));
     let does_not_start = || {
         let mut command = Command::new("timeout");
-        command.args(["20", env!("CARGO_BIN_EXE_journal-server")]).args(FLAGS);
+        command.arg(PATIENCE.as_secs().to_string());
+        command.arg(env!("CARGO_BIN_EXE_journal-server")).args(FLAGS);
         let ended = command.arg(format!("--data-dir={}", dir.path().display())).output().unwrap();
         assert_eq!(ended.status.code(), Some(ExitReason::DataDir as i32), "{ended:?}");
     };
@@ -137,7 +140,7 @@ fn a_node_may_open_as_many_files_as_the_system_lets_it() {
 fn a_silent_connection_is_closed() {
     let node = Node::start("true");
     let mut silent = TcpStream::connect(&node.address).unwrap();
-    silent.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+    silent.set_read_timeout(Some(PATIENCE)).unwrap();
     assert_eq!(silent.read(&mut [0]).unwrap(), 0);
 }
 
@@ -177,7 +180,7 @@ fn systemd_is_notified_before_there_is_a_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("notify");
     let systemd = UnixDatagram::bind(&path).unwrap();
-    systemd.set_read_timeout(Some(Duration::from_secs(120))).unwrap();
+    systemd.set_read_timeout(Some(PATIENCE)).unwrap();
     let _node = Node::start(&format!("export NOTIFY_SOCKET={}", path.display()));
     let mut message = [0; 64];
     let length = systemd.recv(&mut message).unwrap();

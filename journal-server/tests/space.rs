@@ -2,14 +2,15 @@
 //! refuses an entry.
 
 #![allow(clippy::unwrap_used)]
+#![warn(clippy::disallowed_methods)]
 
 mod address;
 
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
-use journal_client::{AppendError, Cluster, Entry, Journal, Reason, Settings, TcpConnector, TrimPolicy};
+use journal_client::{AppendError, Cluster, Entry, Journal, Reason, TcpConnector, TrimPolicy};
+use local_cluster::{Timers, eventually};
 
 /// Space thresholds that suit the small quotas of these tests.
 const SPACE_FLAGS: [&str; 3] = ["--segment-size=1MiB", "--entry-max=256KiB", "--space-low=20MiB"];
@@ -29,6 +30,7 @@ impl Nodes {
         let members: Vec<_> = addresses.iter().enumerate().map(|(at, address)| format!("n{at}={address}")).collect();
         let start = |(at, quota): (usize, &&str)| {
             let mut command = Command::new(env!("CARGO_BIN_EXE_journal-server"));
+            command.envs(Timers::Calm.variables());
             command.args(SPACE_FLAGS).args(["--log-level=error", &format!("--disk-quota={quota}")]);
             command.args([format!("--name=n{at}"), format!("--listen={}", addresses[at])]);
             command.arg(format!("--data-dir={}", dir.path().join(at.to_string()).display()));
@@ -36,18 +38,13 @@ impl Nodes {
         };
         let processes = quotas.iter().enumerate().map(start).collect();
         let connector = Arc::new(TcpConnector::new(None, false).unwrap());
-        let client = Cluster::new(&addresses, connector, Settings::default()).unwrap();
+        let client = Cluster::new(&addresses, connector, Timers::Calm.client_settings()).unwrap();
         Nodes { processes, addresses, client, _dir: dir }
     }
 
     async fn journal(&self) -> Arc<dyn Journal> {
-        loop {
-            match self.client.journal_or_create(&"a".parse().unwrap(), TrimPolicy::Free, 0).await {
-                Ok(journal) => return Arc::new(journal),
-                Err(error) => println!("no journal yet: {error}"),
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        let created = async || self.client.journal_or_create(&"a".parse().unwrap(), TrimPolicy::Free, 0).await;
+        Arc::new(eventually("the cluster has started", created).await.unwrap())
     }
 }
 
@@ -63,14 +60,11 @@ impl Drop for Nodes {
 #[tokio::test]
 async fn a_node_short_of_space_reports_it_and_is_not_ready() {
     let nodes = Nodes::start(&["18MiB"]);
-    let deadline = Instant::now() + Duration::from_secs(30);
-    let status = loop {
-        match nodes.client.admin().status(&nodes.addresses[0]).await {
-            Ok(status) if status.troubles.iter().map(|it| it.starts_with("disk-low: ")).eq([true]) => break status,
-            other => assert!(Instant::now() < deadline, "{other:?}"),
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
+    let reported = async || match nodes.client.admin().status(&nodes.addresses[0]).await {
+        Ok(status) if status.troubles.iter().map(|it| it.starts_with("disk-low: ")).eq([true]) => Ok(status),
+        other => Err(other),
     };
+    let status = eventually("the only trouble is disk-low", reported).await.unwrap();
     assert!(status.live && !status.ready, "a majority that needs this node refuses entries");
     let mut check = Command::new(env!("CARGO_BIN_EXE_journal"));
     check.args(["--journal-endpoints", &nodes.addresses[0], "status", "--check"]).stdout(Stdio::null());
@@ -89,10 +83,13 @@ async fn a_leader_short_of_space_hands_over_first() {
         let status = admin.status(&nodes.addresses[0]).await.unwrap();
         status.group(id).is_some_and(|group| group.role == "leader")
     };
-    while !leads().await {
-        // Retry after an error, because the first node may not have opened the journal yet.
+    eventually("the first node leads", async || {
+        // Ignore an error, because the first node may not have opened the journal yet.
         let _ = admin.transfer_leader(id, Some(proto::NodeId(small))).await;
-    }
+        leads().await
+    })
+    .await
+    .unwrap();
     let mut more = 20;
     while more > 0 {
         journal.append(Entry::new(vec![7; 64 << 10])).await.expect("the others have space");
@@ -130,11 +127,7 @@ async fn a_checkpoint_that_does_not_fit_gives_its_space_back() {
     let id = journal.begin_checkpoint(None, 100 << 20).await.unwrap();
     let pieces = journal.checkpoint(id);
     while pieces.append(large()).await.is_ok() {}
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while let Err(error) = journal.append(Entry::urgent("a delete")).await {
-        assert!(Instant::now() < deadline, "{error}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    eventually("a delete is accepted", async || journal.append(Entry::urgent("a delete")).await).await.unwrap();
     let checkpoints = journal.describe().await.unwrap().checkpoints;
     assert!(matches!(&checkpoints[..], [empty] if empty.id != id && empty.bytes_max == 0), "{checkpoints:?}");
 }

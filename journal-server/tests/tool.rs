@@ -1,6 +1,7 @@
 //! Runs the operator's tool on intact and damaged data directories, and checks what the tool reports and changes.
 
 #![allow(clippy::unwrap_used)]
+#![warn(clippy::disallowed_methods)]
 
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};

@@ -21,7 +21,7 @@ pub enum Timers {
 
 impl Timers {
     /// The environment of a node, or of a member that runs one. A node's flags override it.
-    pub(crate) fn variables(self) -> Vec<(&'static str, &'static str)> {
+    pub fn variables(self) -> Vec<(&'static str, &'static str)> {
         let [min, max] = match self {
             Timers::Calm => ["5s", "10s"],
             Timers::Short => ["2s", "4s"],

@@ -2,6 +2,7 @@
 
 // `unwrap` is the clearest way for a test to fail.
 #![allow(clippy::unwrap_used)]
+#![warn(clippy::disallowed_methods)]
 
 mod world;
 
@@ -20,9 +21,10 @@ use etcd_server::adapter::Adapter;
 use etcd_state::command::{EntryBody, decode, encode};
 use futures::StreamExt;
 use journal_client::{ContentHash, Entry, Journal, ReadJournal, Registered};
+use local_cluster::PATIENCE;
 use proto::Position;
 use tokio::time::timeout;
-use world::{REQUEST_BYTES_MAX, TIMEOUT, World, any_moment_is_restored, get, memory_dir, put, restored, until};
+use world::{REQUEST_BYTES_MAX, World, any_moment_is_restored, get, memory_dir, put, restored, until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn any_moment_is_restored_from_a_directory() {
@@ -54,7 +56,7 @@ async fn a_gap_after_a_trim_is_counted_and_ended_by_the_next_checkpoint() {
             }
         }
     };
-    let archived = timeout(TIMEOUT, trimmed).await.expect("the journal is trimmed up to its checkpoints");
+    let archived = timeout(PATIENCE, trimmed).await.expect("the journal is trimmed up to its checkpoints");
 
     let copying = world.archive_with(&archive, Duration::from_secs(365 * 24 * 3600), None);
     let contents = until(&archive, timeline, |contents| contents.stretches().len() == 2).await;
@@ -101,7 +103,7 @@ async fn damage_in_an_archive_is_reported_and_never_restored() {
 
     damage(dir.path(), "entries");
     let work = tempfile::tempdir().unwrap();
-    let verified = timeout(TIMEOUT, verify(&archive, timeline, &env(work.path())))
+    let verified = timeout(PATIENCE, verify(&archive, timeline, &env(work.path())))
         .await
         .expect("the verification ends at the damage");
     assert!(verified.is_err(), "a damaged entry was applied");
@@ -148,7 +150,7 @@ async fn a_running_journal_is_rehearsed_from_its_older_checkpoint() {
             world.put(0).await;
         }
     };
-    timeout(TIMEOUT, trimmed).await.expect("the journal is trimmed up to its checkpoints");
+    timeout(PATIENCE, trimmed).await.expect("the journal is trimmed up to its checkpoints");
     world.adapter.shutdown().await;
     let checkpoints = world.journal.describe().await.unwrap().checkpoints;
     let bases: Vec<_> = checkpoints.iter().filter_map(|it| Some(it.registered?.position)).collect();

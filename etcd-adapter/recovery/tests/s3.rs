@@ -2,6 +2,7 @@
 
 // `unwrap` is the clearest way for a test to fail.
 #![allow(clippy::unwrap_used)]
+#![warn(clippy::disallowed_methods)]
 
 #[expect(dead_code, reason = "the other tests use the rest")]
 mod world;
@@ -9,12 +10,11 @@ mod world;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
 use etcd_recovery::archive::store::Archive;
+use local_cluster::eventually;
 use tempfile::TempDir;
-use tokio::time::{sleep, timeout};
-use world::{TIMEOUT, any_moment_is_restored};
+use world::any_moment_is_restored;
 
 /// An S3 server with a bucket.
 struct S3 {
@@ -44,12 +44,7 @@ impl S3 {
             .spawn()
             .unwrap();
         let (filer, port) = (ports[4], ports[6]);
-        let made = async {
-            while !make_directory(filer, "/buckets/backup/") {
-                sleep(Duration::from_millis(200)).await;
-            }
-        };
-        timeout(TIMEOUT, made).await.expect("the server starts");
+        eventually("the server starts", async || make_directory(filer, "/buckets/backup/")).await.unwrap();
         S3 { process, port, _dir: dir }
     }
 

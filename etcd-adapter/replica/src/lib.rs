@@ -70,7 +70,6 @@ use snapshot::Snapshots;
 use view::{ReadError, View};
 use watch::Hub;
 
-pub use periodic_tasks::TRIM_TICK;
 pub use start::{Background, Process};
 
 /// Lets unit tests share files with `tests/`, because those files refer to the crate by name.

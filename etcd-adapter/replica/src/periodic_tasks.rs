@@ -19,7 +19,7 @@ use etcd_state::command::{AlarmAction, AlarmKind, Command};
 /// Time between two attempts to take over the leadership from a silent adapter.
 const LEAD_AGAIN: Duration = Duration::from_secs(1);
 /// Time between two trims of an ephemeral journal.
-pub const TRIM_TICK: Duration = Duration::from_secs(1);
+const TRIM_TICK: Duration = Duration::from_secs(1);
 /// Time between two checks whether an automatic compaction is due.
 const COMPACTION_TICK: Duration = Duration::from_secs(1);
 /// Time between two checks whether the feature level can be raised.

@@ -528,7 +528,7 @@ async fn wait_for_journal(
 
 #[cfg(test)]
 mod tests {
-    use etcd_replica::TRIM_TICK;
+    use local_cluster::eventually;
 
     use super::*;
 
@@ -539,12 +539,8 @@ mod tests {
         let flags = ["etcd-adapter", "--ephemeral", "--listen-client-urls", listen, "--advertise-client-urls", listen];
         let adapter = Adapter::start(Config::load(flags, Default::default()).unwrap()).await.unwrap();
         let applied = adapter.shared.replica.view.applied();
-        let trimmed = async {
-            while adapter.background.journal.check_tail().await.unwrap().start < applied {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-        };
-        tokio::time::timeout(10 * TRIM_TICK, trimmed).await.expect("the applied entries were not trimmed");
+        let trimmed = async || adapter.background.journal.check_tail().await.unwrap().start >= applied;
+        eventually("the applied entries are trimmed", trimmed).await.unwrap();
         assert!(applied > proto::Position::NONE.next());
         let lease = Command::LeaseGrant { id: 7, ttl: 60 };
         adapter.shared.replica.proposer.propose(lease, None).await.expect("writes still work after a trim");

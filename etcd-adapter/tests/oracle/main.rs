@@ -9,6 +9,7 @@
 
 // `unwrap` is the clearest way for a test to fail.
 #![allow(clippy::unwrap_used)]
+#![warn(clippy::disallowed_methods)]
 
 mod files;
 mod h2spec;

@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::world::{OnAppend, World, assert_rejected, assert_unknown, entry, read, test_settings, with_leader_timeout};
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_lost_answer_is_unknown_and_no_entry_is_sent_twice() {
     for step in [OnAppend::TakeAndCut, OnAppend::Cut] {
         let world = World::new(3);
@@ -24,7 +24,7 @@ async fn a_lost_answer_is_unknown_and_no_entry_is_sent_twice() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_outcome_unknown_to_the_server_is_unknown() {
     let world = World::new(1);
     let journal = world.journal();
@@ -34,7 +34,7 @@ async fn an_outcome_unknown_to_the_server_is_unknown() {
     assert_eq!(world.texts(), ["perhaps", "after"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn entries_not_sent_to_a_dead_leader_go_to_the_next() {
     let world = World::new(3);
     // With a limit of one byte, the client sends one entry at a time, and the other entries wait in its queue.
@@ -100,7 +100,7 @@ async fn a_newer_term_ends_streams_to_the_old_leader() {
     assert_eq!(world.texts(), ["before", "after"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_candidate_without_votes_does_not_replace_the_leader() {
     let world = World::new(3);
     world.kill(1);
@@ -116,7 +116,7 @@ async fn a_candidate_without_votes_does_not_replace_the_leader() {
     assert_eq!(world.texts(), ["0", "1", "2"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_stream_that_fails_to_open_ends_on_both_sides() {
     let world = World::new(3);
     world.elect(Some(1));
@@ -143,7 +143,7 @@ async fn the_search_for_a_leader_ends_with_the_last_caller() {
     assert_eq!(read(&world.counts(0).describes), asked);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn stale_leader_hints_do_not_prevent_appends() {
     let world = World::new(3);
     world.elect(Some(2));
@@ -156,7 +156,7 @@ async fn stale_leader_hints_do_not_prevent_appends() {
     assert_eq!(world.texts(), ["in"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_append_waits_for_a_leader() {
     let world = World::new(3);
     world.elect(None);
@@ -186,7 +186,7 @@ async fn an_unsent_entry_is_rejected_at_the_leader_timeout() {
     assert_eq!(world.texts(), ["after"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_append_without_any_node_is_rejected() {
     let world = World::new(3);
     (0..3).for_each(|node| world.kill(node));
@@ -207,7 +207,7 @@ async fn a_missing_journal_is_reported_at_once() {
     assert!(begun.elapsed() < Duration::from_secs(2), "{:?}", begun.elapsed());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_full_disk_rejects_ordinary_entries_only() {
     let world = World::new(1);
     let journal = world.journal();
@@ -227,7 +227,7 @@ async fn a_full_disk_rejects_ordinary_entries_only() {
 
 /// The client keeps a leader that has refused an entry. Otherwise, on a full disk, every entry would start a search for
 /// the leader. A search is expensive, because it asks all nodes and delays reads.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_leader_that_refuses_an_entry_is_not_searched_again() {
     let world = World::new(3);
     let journal = world.journal();
@@ -244,7 +244,7 @@ async fn a_leader_that_refuses_an_entry_is_not_searched_again() {
 }
 
 /// A program that reads and then appends leaves its tail stream unpolled, perhaps in the middle of a search.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_search_that_is_not_polled_stops_no_other_call() {
     let world = World::new(3);
     let journal = world.journal_with(with_leader_timeout(Duration::from_secs(60)));
@@ -253,7 +253,7 @@ async fn a_search_that_is_not_polled_stops_no_other_call() {
     journal.append(entry("after")).await.unwrap();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_own_appender_ends_before_breaking_the_order() {
     let world = World::new(3);
     let journal = world.journal();
@@ -268,7 +268,7 @@ async fn an_own_appender_ends_before_breaking_the_order() {
     assert_eq!(world.texts(), ["0", "1"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_own_appender_survives_a_lost_idle_connection() {
     let world = World::new(3);
     let journal = world.journal();
@@ -282,7 +282,7 @@ async fn an_own_appender_survives_a_lost_idle_connection() {
     assert_eq!(world.texts(), ["0", "1", "2"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_answer_for_too_many_entries_is_unknown() {
     let world = World::new(1);
     let journal = world.journal();
@@ -291,7 +291,7 @@ async fn an_answer_for_too_many_entries_is_unknown() {
     journal.append(entry("after")).await.unwrap();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_unsent_entry_is_dropped_with_its_caller() {
     let world = World::new(1);
     world.elect(None);
@@ -303,7 +303,7 @@ async fn an_unsent_entry_is_dropped_with_its_caller() {
     assert_eq!(world.texts(), ["after"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn concurrent_appends_share_messages() {
     let world = World::new(1);
     let journal = world.journal();
@@ -316,7 +316,7 @@ async fn concurrent_appends_share_messages() {
     assert_eq!(read(&world.counts(0).append_streams), 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn messages_are_bounded() {
     let world = World::new(1);
     world.script(0, |script| script.inflight_bytes_max = Some(1 << 20));
@@ -332,7 +332,7 @@ async fn messages_are_bounded() {
     assert_eq!(read(&world.counts(0).largest_message), 2 << 20);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn bytes_in_flight_stay_within_the_limit_of_the_node() {
     let world = World::new(1);
     world.script(0, |script| script.inflight_bytes_max = Some(1 << 20));
@@ -369,7 +369,7 @@ async fn callers_wait_while_too_many_bytes_are_unanswered() {
     assert!(join_all(all).await.iter().all(Result::is_ok));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_dropped_journal_answers_and_closes_its_streams() {
     let world = World::new(1);
     let journal = world.journal();
@@ -387,7 +387,7 @@ async fn a_dropped_journal_answers_and_closes_its_streams() {
 
 #[test]
 fn a_runtime_shutdown_answers_all_callers() {
-    let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
     let first = runtime();
     let (journal, appender) = first.block_on(async {
         let world = World::new(1);
@@ -408,7 +408,7 @@ fn a_runtime_shutdown_answers_all_callers() {
     });
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_conditional_appender_keeps_its_condition_at_the_next_leader() {
     let world = World::new(3);
     let journal = world.journal();
@@ -424,7 +424,7 @@ async fn a_conditional_appender_keeps_its_condition_at_the_next_leader() {
     assert_eq!(world.texts(), ["old leader", "new leader", "successor"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_node_that_ignores_the_condition_gets_no_entry() {
     let world = World::new(3);
     world.script(1, |script| script.ignores_at = true);

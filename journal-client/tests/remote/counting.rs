@@ -5,7 +5,7 @@ use metrics_exporter_prometheus::PrometheusBuilder;
 
 use crate::world::{OnAppend, World, assert_rejected, entry};
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn entries_streams_and_connections_are_counted() {
     let recorder = PrometheusBuilder::new().build_recorder();
     let page = recorder.handle();

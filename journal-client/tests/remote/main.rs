@@ -1,4 +1,6 @@
 //! The remote journal against scripted nodes: failures, transfers, stale hints.
+//!
+//! The nodes have no sockets and no threads, so every test pauses the clock, and may sleep and assert times.
 
 #![allow(clippy::unwrap_used)]
 
@@ -14,7 +16,7 @@ use std::sync::Arc;
 
 use journal_client::{Journal, conformance};
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_remote_journal_passes_the_suite() {
     // Skip the conformance suite's tests (clauses) about checkpoints, because a checkpoint needs its own journal and
     // the scripted nodes have only one.

@@ -48,7 +48,7 @@ async fn end_of(mut tail: TailStream) -> TailError {
     end
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_tail_continues_over_lost_connections() {
     let world = World::new(3);
     fill(&world, 5).await;
@@ -63,7 +63,7 @@ async fn a_tail_continues_over_lost_connections() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_tail_fails_over_when_its_node_dies() {
     let world = World::new(3);
     fill(&world, 3).await;
@@ -76,7 +76,7 @@ async fn a_tail_fails_over_when_its_node_dies() {
     assert_eq!(take(&mut tail, &mut next, 2).await, numbers(1..3));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_tail_leaves_a_node_that_is_behind() {
     let world = World::new(3);
     fill(&world, 3).await;
@@ -86,7 +86,7 @@ async fn a_tail_leaves_a_node_that_is_behind() {
     assert_eq!(take(&mut tail, &mut next, 3).await, numbers(0..3));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn entries_trimmed_while_reading_are_a_gap() {
     let world = World::new(1);
     fill(&world, 6).await;
@@ -99,7 +99,7 @@ async fn entries_trimmed_while_reading_are_a_gap() {
     assert_eq!(end_of(tail).await, TailError::Gap { start: Position(6) });
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn invalid_runs_break_the_tail() {
     let good = |position| wire::TailEntry {
         position,
@@ -128,7 +128,7 @@ async fn invalid_runs_break_the_tail() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_empty_gap_is_a_protocol_violation() {
     let world = World::new(1);
     let reply = wire::TailReply { kind: Some(Kind::Gap(wire::Gap { start: 2 })) };
@@ -137,7 +137,7 @@ async fn an_empty_gap_is_a_protocol_violation() {
     assert!(matches!(end_of(tail).await, TailError::Failed(_)));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn only_readers_that_prefer_the_leader_follow_it() {
     let world = World::new(3);
     fill(&world, 1).await;
@@ -165,7 +165,7 @@ async fn only_readers_that_prefer_the_leader_follow_it() {
     assert_eq!(read(&world.counts(2).tails), 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_tail_can_be_read_from_the_nearest_node() {
     let world = World::new(3);
     fill(&world, 2).await;
@@ -213,7 +213,7 @@ async fn a_run_that_is_slow_from_every_node_arrives() {
     assert_eq!(take(&mut tail, &mut next, 2).await, numbers(0..2));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn one_node_with_invalid_runs_does_not_break_the_tail() {
     let world = World::new(3);
     fill(&world, 2).await;
@@ -229,7 +229,7 @@ async fn one_node_with_invalid_runs_does_not_break_the_tail() {
     assert_eq!(take(&mut tail, &mut next, 2).await, numbers(0..2));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn flow_control_bounds_the_bytes_sent_to_a_slow_reader() {
     let world = World::new(1);
     let payload = vec![b'x'; 256 << 10];
@@ -251,7 +251,7 @@ async fn flow_control_bounds_the_bytes_sent_to_a_slow_reader() {
 }
 
 /// Opening a tail fails when no node serves it in time. An open tail retries without end.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn only_opening_a_tail_can_time_out() {
     let world = World::new(2);
     fill(&world, 1).await;

@@ -14,7 +14,7 @@ fn name(text: &str) -> JournalName {
     text.parse().unwrap()
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn check_tail_shares_requests_sent_after_the_call() {
     let world = World::new(3);
     let journal = Arc::new(world.journal());
@@ -39,7 +39,7 @@ async fn check_tail_shares_requests_sent_after_the_call() {
     assert_eq!(read(&world.counts(0).checks), 2, "a hundred callers should share one request");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_cancelled_check_tail_does_not_cancel_others() {
     let world = World::new(1);
     let journal = Arc::new(world.journal());
@@ -54,7 +54,7 @@ async fn a_cancelled_check_tail_does_not_cancel_others() {
     stays.await.unwrap().unwrap();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn check_tail_is_repeated_at_the_next_leader() {
     let world = World::new(3);
     let journal = Arc::new(world.journal());
@@ -72,7 +72,7 @@ async fn check_tail_is_repeated_at_the_next_leader() {
 
 /// The leader restarts with a damaged log and waits for repair. A client that asked only this node would never learn of
 /// the next leader.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_old_leader_that_restarts_unready_is_left() {
     let world = World::new(3);
     let journal = world.journal();
@@ -86,7 +86,7 @@ async fn an_old_leader_that_restarts_unready_is_left() {
 
 /// A node of another cluster takes over the leader's address. It has a journal with the same id and claims to lead a
 /// newer term, so only its cluster id shows that it is the wrong node.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_node_of_another_cluster_at_the_leaders_address_is_ignored() {
     for unchecked in [false, true] {
         let world = World::new(3);
@@ -104,7 +104,7 @@ async fn a_node_of_another_cluster_at_the_leaders_address_is_ignored() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_tail_that_went_back_is_an_error() {
     let world = World::new(1);
     let journal = world.journal();
@@ -128,7 +128,7 @@ async fn calls_end_at_the_leader_timeout() {
     assert!(begun.elapsed() < Duration::from_secs(6), "{:?}", begun.elapsed());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_trim_finds_the_leader() {
     let world = World::new(3);
     let journal = world.journal();
@@ -138,7 +138,7 @@ async fn a_trim_finds_the_leader() {
     assert_eq!(journal.trim(position.next()).await.unwrap(), position.next());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn names_are_resolved_and_created() {
     let world = World::new(3);
     let cluster = world.cluster(test_settings());
@@ -179,7 +179,7 @@ async fn admin_calls_follow_leader_hints() {
     assert!(matches!(failed, Err(Error::Unavailable(_))), "{failed:?}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn uncertain_calls_are_repeated_only_if_idempotent() {
     let world = World::new(1);
     let admin = world.cluster(test_settings()).admin();

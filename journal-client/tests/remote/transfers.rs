@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use crate::world::{OnAppend, World, assert_rejected, assert_unknown, entry, read, with_leader_timeout};
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn entries_rejected_by_a_transfer_go_to_the_next_leader() {
     let world = World::new(3);
     let journal = world.journal();
@@ -31,7 +31,7 @@ async fn entries_rejected_by_a_transfer_go_to_the_next_leader() {
     assert_eq!(appender.term(), 2);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn leadership_transfers_are_invisible_to_callers() {
     let world = World::new(3);
     let journal = Arc::new(world.journal());
@@ -61,7 +61,8 @@ async fn leadership_transfers_are_invisible_to_callers() {
                 journal.append(entry(&text)).await.expect("nothing is rejected or unknown");
                 longest = longest.max(begun.elapsed());
                 written.push(text);
-                tokio::task::yield_now().await;
+                // The paused clock advances only while all tasks wait.
+                tokio::time::sleep(Duration::from_millis(1 + caller % 8)).await;
             }
             (written, longest)
         })
@@ -108,7 +109,7 @@ async fn leadership_transfers_are_invisible_to_callers() {
     assert_eq!(others, written, "each entry once");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn without_a_next_leader_the_entries_are_rejected() {
     let world = World::new(3);
     let journal = world.journal_with(with_leader_timeout(Duration::from_millis(300)));
@@ -127,7 +128,7 @@ async fn without_a_next_leader_the_entries_are_rejected() {
     assert_eq!(world.texts(), ["0"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_entry_sent_again_after_a_transfer_may_be_unknown() {
     let world = World::new(3);
     let journal = world.journal();
@@ -140,7 +141,7 @@ async fn an_entry_sent_again_after_a_transfer_may_be_unknown() {
     assert_eq!(world.texts().len(), 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_transfer_with_megabytes_in_flight_keeps_the_order() {
     let world = World::new(3);
     let journal = world.journal();

@@ -200,10 +200,9 @@ fn outcome_out(journal: &str, run: Outcomes) -> append_reply::Outcome {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use bytes::Bytes;
     use http_body_util::{Empty, Full};
+    use local_cluster::eventually;
     use prost::Message;
     use proto::codec::BoundedCodec;
     use tonic::codec::Codec;
@@ -290,12 +289,8 @@ mod tests {
         let opened = replies.next().await.unwrap().unwrap().outcome;
         assert!(matches!(opened, Some(append_reply::Outcome::Opened(_))), "{opened:?}");
         assert!(futures::poll!(replies.next()).is_pending());
-        let decided = async {
-            while shared.inflight.available_permits() < NODE_INFLIGHT_BYTES {
-                tokio::time::sleep(Duration::from_millis(1)).await;
-            }
-        };
-        tokio::time::timeout(Duration::from_secs(10), decided).await.expect("no entry may stay undecided");
+        let decided = async || shared.inflight.available_permits() >= NODE_INFLIGHT_BYTES;
+        eventually("all entries are decided", decided).await.unwrap();
 
         let mut committed = 0;
         while let Some(reply) = replies.next().await {

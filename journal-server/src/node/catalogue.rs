@@ -613,6 +613,8 @@ async fn follow(groups: Arc<Groups>) {
 
 #[cfg(test)]
 mod tests {
+    use local_cluster::PATIENCE;
+
     use super::*;
     use crate::journal::test_group;
     use crate::process::health::Health;
@@ -624,7 +626,7 @@ mod tests {
         let (shared, voters) = test_group::shared(failed);
         let groups = Groups::start(shared.clone(), voters).await.unwrap();
         groups.system().replica().shutdown().await;
-        let failure = tokio::time::timeout(Duration::from_secs(10), failures.recv()).await;
+        let failure = tokio::time::timeout(PATIENCE, failures.recv()).await;
         let failure = failure.expect("the node must exit when its catalogue stops").unwrap();
         assert_eq!(failure.exit, ExitReason::Start);
         shared.stop.cancel();

@@ -266,6 +266,7 @@ mod tests {
     use std::path::Path;
 
     use journal_log::disk::fault::FaultDisk;
+    use local_cluster::eventually;
 
     use super::*;
     use crate::process::env::{Drive, Env};
@@ -297,14 +298,9 @@ mod tests {
         let health = Health::default();
         let check = health.check("cluster");
         check.not_ready(Trouble::NO_CLUSTER, "forming the cluster: b has not answered yet");
-        let ready = async {
-            while !health.ready() {
-                tokio::time::sleep(Duration::from_millis(1)).await;
-            }
-        };
         tokio::select! {
             () = forming.run(check) => panic!("`run` must not return, because no node accepted the offer"),
-            ready = tokio::time::timeout(Duration::from_secs(10), ready) => ready.expect("must not wait for b"),
+            ready = eventually("the node is ready without b", async || health.ready()) => ready.unwrap(),
         }
     }
 }

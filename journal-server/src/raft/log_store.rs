@@ -302,7 +302,7 @@ mod tests {
     }
 
     /// openraft waits for these calls in the task that also sends heartbeats and counts votes.
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn only_a_vote_waits_for_the_writer() {
         // No writer thread runs for this store, so a call that waits for the disk never returns.
         let mut store = unwritten_store();

@@ -494,6 +494,8 @@ fn vote_reply_in(reply: peer::VoteReply) -> Rpc<VoteResponse<TypeConfig>> {
 mod tests {
     use std::path::Path;
 
+    use local_cluster::eventually;
+
     use super::*;
     use crate::raft::fake_peer::{self, FakePeer};
     use crate::raft::feed::tests::request;
@@ -528,14 +530,8 @@ mod tests {
         let follower = FakePeer::default();
         let mut link = link_to(&follower, 1).await;
         let becomes = async |count: fn(&FakePeer) -> usize, wanted| {
-            let condition = async {
-                while count(&follower) < wanted {
-                    tokio::time::sleep(Duration::from_millis(1)).await;
-                }
-            };
-            tokio::time::timeout(Duration::from_secs(10), condition)
-                .await
-                .expect("the count must reach the wanted value");
+            eventually("the count is reached", async || count(&follower) >= wanted).await.unwrap();
+            // Show that nothing more is sent.
             tokio::time::sleep(Duration::from_millis(100)).await;
             assert_eq!(count(&follower), wanted, "the count must not exceed the wanted value");
         };
@@ -561,14 +557,7 @@ mod tests {
                 request(position)
             })
         };
-        let ends = async |what: &str| {
-            let condition = async {
-                while Arc::strong_count(&asked) > 1 {
-                    tokio::time::sleep(Duration::from_millis(1)).await;
-                }
-            };
-            tokio::time::timeout(Duration::from_secs(5), condition).await.expect(what);
-        };
+        let ends = async |what: &str| eventually(what, async || Arc::strong_count(&asked) == 1).await.unwrap();
 
         follower.opening_permits.add_permits(2);
         // The follower reports a later term, so opening the stream fails.
@@ -578,9 +567,7 @@ mod tests {
 
         follower.promise(peer::ConfirmReply::default());
         let results = link.replicate(requests()).await.unwrap();
-        while follower.append_requests() < PIPELINE {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
+        eventually("the window is full", async || follower.append_requests() >= PIPELINE).await.unwrap();
         drop(results);
         ends("the requests must end even if the window is full").await;
     }
@@ -602,9 +589,7 @@ mod tests {
             })
         };
         let mut results = link.replicate(requests).await.unwrap();
-        while follower.append_requests() < PIPELINE {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
+        eventually("the window is full", async || follower.append_requests() >= PIPELINE).await.unwrap();
         tokio::time::pause();
         assert!(matches!(results.next().await, Some(Err(_))), "no node answers");
         tokio::time::resume();
@@ -619,9 +604,7 @@ mod tests {
         let mut link = link_to(&follower, 1).await;
         follower.opening_permits.add_permits(1);
         let mut results = link.replicate(stream::iter((1..).map(request))).await.unwrap();
-        while follower.append_requests() == 0 {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
+        eventually("a request arrives", async || follower.append_requests() > 0).await.unwrap();
         // The connection stays open, but no reply comes. Paused time skips the wait.
         tokio::time::pause();
         let result = tokio::time::timeout(2 * IDLE_TIMEOUT, results.next()).await;

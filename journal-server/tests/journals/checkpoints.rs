@@ -11,6 +11,7 @@ use journal_client::{
 };
 use journal_log::disk::real::RealFs;
 use journal_server::api::stopped_journal;
+use local_cluster::{Timers, eventually};
 use proto::Position;
 
 use crate::{Node, fill_and_checkpoint, registered};
@@ -43,15 +44,14 @@ async fn a_journal_is_trimmed_only_up_to_its_checkpoints() {
     let tails: Vec<u64> = description.checkpoints.iter().map(|it| it.registered.unwrap().tail_bytes).collect();
     assert!(tails[0] > 2 << 20 && tails[1] < 200 << 10, "after the checkpoints are {tails:?} bytes");
     let disk_bytes = |status: &NodeStatus, id| status.group(id).unwrap().disk_bytes;
-    let trimmed = loop {
+    let trimmed = eventually("the trimmed segments are deleted", async || {
         let status = node.status().await;
         // What remains: the entries between the two checkpoints, the segment that is being written, and a preallocated
         // one.
-        if disk_bytes(&status, description.id) < 6 << 20 {
-            break status;
-        }
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    };
+        (disk_bytes(&status, description.id) < 6 << 20).then_some(status)
+    })
+    .await
+    .unwrap();
     assert!(disk_bytes(&trimmed, description.id) > 2 << 20, "entries are gone that no checkpoint covers");
     assert_eq!(trimmed.group(description.id).unwrap().trim_waits_for, "");
     let sizes = ids.map(|id| disk_bytes(&trimmed, id));
@@ -72,7 +72,7 @@ async fn a_journal_is_trimmed_only_up_to_its_checkpoints() {
 async fn a_checkpoint_of_entries_that_are_not_there_is_refused() {
     let node = Node::start().await;
     let id = node.journal("kubernetes", TrimPolicy::Checkpointed).await.describe().await.unwrap().id;
-    let impatient = Settings { leader_timeout: Duration::from_millis(1), ..Settings::default() };
+    let impatient = Settings { leader_timeout: Duration::from_millis(1), ..Timers::Calm.client_settings() };
     let connector = Arc::new(TcpConnector::new(None, false).unwrap());
     let journal = Cluster::new([&node.address], connector, impatient).unwrap().journal_with_id(id);
     let checkpoint = journal.begin_checkpoint(None, 1 << 20).await.unwrap();
@@ -87,12 +87,7 @@ async fn one_checkpoint_allows_the_trim_of_a_journal_at_its_quota() {
     let journal = node.journal("kubernetes", TrimPolicy::Checkpointed).await;
     fill_and_checkpoint(&*journal, "a").await;
     node.client.admin().set_quota(&"kubernetes".parse().unwrap(), 2 << 20).await.unwrap();
-    let trimmed = async {
-        while journal.describe().await.unwrap().start == Position(1) {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(60), trimmed).await.expect("the journal is trimmed");
+    eventually("the journal is trimmed", async || journal.describe().await.unwrap().start > Position(1)).await.unwrap();
 }
 
 #[tokio::test]
@@ -131,9 +126,7 @@ async fn a_trimmed_journal_of_a_stopped_node_has_its_checkpoints() {
     let journal = lost.journal("kubernetes", TrimPolicy::Checkpointed).await;
     fill_and_checkpoint(&*journal, "a").await;
     fill_and_checkpoint(&*journal, "b").await;
-    while journal.describe().await.unwrap().start == Position(1) {
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    eventually("the journal is trimmed", async || journal.describe().await.unwrap().start > Position(1)).await.unwrap();
     let old = journal.describe().await.unwrap();
     lost.stop();
 
@@ -167,9 +160,7 @@ async fn a_checkpoint_beyond_the_end_of_the_log_is_left_out() {
     fill_and_checkpoint(&*journal, "b").await;
     let old = journal.describe().await.unwrap();
     let log = lost.dir.path().join(format!("groups/{}", old.id));
-    while log.join("0000000000000001.seg").exists() {
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    eventually("the first segment is deleted", async || !log.join("0000000000000001.seg").exists()).await.unwrap();
     lost.stop();
     for file in std::fs::read_dir(log).unwrap() {
         let path = file.unwrap().path();

@@ -7,10 +7,11 @@ use futures::StreamExt;
 use journal_client::transport::{ChannelOptions, channel};
 use journal_client::{
     AppendError, Cluster, Description, Entry, Error, Filling, FillingKind, Journal, NewFilling, Origin, ReadJournal,
-    Reason, Settings, TailEntry, TcpConnector, TrimPolicy, conformance,
+    Reason, TailEntry, TcpConnector, TrimPolicy, conformance,
 };
 use journal_log::disk::real::RealFs;
 use journal_server::restore::{Source, restore};
+use local_cluster::Timers;
 use proto::journal::CloseRequest;
 use proto::journal::journal_client::JournalClient;
 use proto::{JournalName, Position};
@@ -211,7 +212,7 @@ async fn two_restores_of_one_directory_have_different_identities() {
     assert!(later.is_replacement_of(&earlier.identity()) && !earlier.is_replacement_of(&later.identity()));
 
     // A client that is bound to the first cluster finds the later journal, and stays with the second cluster then.
-    let both = Cluster::new([&first.address, &second.address], connector(), Settings::default()).unwrap();
+    let both = Cluster::new([&first.address, &second.address], connector(), Timers::Calm.client_settings()).unwrap();
     assert_eq!(both.admin().list().await.unwrap()[0].generation, earlier.generation);
     let (journal, found) = both.latest(&name(), Some(&earlier.identity())).await.unwrap();
     assert_eq!(found.identity(), later.identity());

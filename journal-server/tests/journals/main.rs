@@ -1,6 +1,7 @@
 //! The life of journals on real nodes: checkpoints, fillings, closing, restores and retirement.
 
 #![allow(clippy::unwrap_used)]
+#![warn(clippy::disallowed_methods)]
 
 #[path = "../address/mod.rs"]
 mod address;
@@ -13,12 +14,10 @@ mod retirement;
 use std::path::Path;
 use std::process::{Child, Command, Output};
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::{StreamExt, stream};
-use journal_client::{
-    Cluster, ContentHash, Entry, Journal, NodeStatus, Registered, Settings, TcpConnector, TrimPolicy,
-};
+use journal_client::{Cluster, ContentHash, Entry, Journal, NodeStatus, Registered, TcpConnector, TrimPolicy};
+use local_cluster::{Timers, eventually};
 use proto::{JournalId, Position};
 
 /// A cluster of one node. Ends with the test.
@@ -35,13 +34,14 @@ impl Node {
         let address = address::free_address();
         let process = Node::spawn(dir.path(), &address);
         let connector = Arc::new(TcpConnector::new(None, false).unwrap());
-        let client = Cluster::new([&address], connector, Settings::default()).unwrap();
+        let client = Cluster::new([&address], connector, Timers::Calm.client_settings()).unwrap();
         Node { process, address, client, dir }
     }
 
     fn spawn(dir: &Path, address: &str) -> Child {
         let mut command = Command::new(env!("CARGO_BIN_EXE_journal-server"));
         command.args(["--name=alone", "--segment-size=1MiB", "--entry-max=256KiB", "--log-level=error"]);
+        command.envs(Timers::Calm.variables());
         command.arg(format!("--data-dir={}", dir.display())).arg(format!("--listen={address}"));
         command.arg(format!("--initial-cluster=alone={address}")).spawn().unwrap()
     }
@@ -53,14 +53,8 @@ impl Node {
 
     async fn journal(&self, name: &str, policy: TrimPolicy) -> Arc<dyn Journal> {
         let name = name.parse().unwrap();
-        loop {
-            match self.client.journal_or_create(&name, policy, 0).await {
-                Ok(journal) => return Arc::new(journal),
-                // The node is still starting.
-                Err(error) => println!("no journal yet: {error}"),
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        let created = async || self.client.journal_or_create(&name, policy, 0).await;
+        Arc::new(eventually("the node has started", created).await.unwrap())
     }
 
     async fn status(&self) -> NodeStatus {

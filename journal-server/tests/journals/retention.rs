@@ -1,8 +1,9 @@
 //! Times and retention on a real node. The simulation's scenario `wrong-clock` has several nodes and wrong clocks.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
 use journal_client::{Entry, Journal, Origin, TrimPolicy};
+use local_cluster::eventually;
 use proto::Position;
 
 use crate::Node;
@@ -24,12 +25,7 @@ impl Node {
 }
 
 async fn wait_start_above(journal: &dyn Journal, position: Position) {
-    let trimmed = async {
-        while journal.check_tail().await.unwrap().start <= position {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(120), trimmed).await.expect("the journal is trimmed");
+    eventually("the journal is trimmed", async || journal.check_tail().await.unwrap().start > position).await.unwrap();
 }
 
 #[tokio::test]

@@ -1,20 +1,18 @@
 //! The nodes' part in a recovery, with real processes: refusals, retiring, retired logs, and superseded clusters.
 
-use std::fmt::Debug;
 use std::process::{Child, Command};
-use std::time::Duration;
 
 use futures::StreamExt;
 use journal_client::transport::{ChannelOptions, channel};
 use journal_client::{
-    Change, Cluster, Entry, Journal, NodeStatus, ReadJournal, Reason, Refusal, Settings, Superseded, TrimPolicy,
+    Change, Cluster, Entry, Journal, NodeStatus, ReadJournal, Reason, Refusal, Superseded, TrimPolicy,
 };
+use local_cluster::{Timers, eventually};
 use proto::journal::retirement_client::RetirementClient;
 use proto::journal::{DescribeRetiredRequest, RetireRequest};
 use proto::peer::peer_client::PeerClient;
 use proto::peer::{Generation, ProbeRequest, Supersession};
 use proto::{JournalId, NodeId, Position};
-use tokio::time::{Instant, sleep};
 
 use crate::address::free_address;
 use crate::fill_and_checkpoint;
@@ -39,6 +37,7 @@ impl Nodes {
         let list: Vec<String> = (0..3).map(|it| format!("n{it}={}", self.addresses[it])).collect();
         let mut command = Command::new(env!("CARGO_BIN_EXE_journal-server"));
         command.args(["--segment-size=1MiB", "--entry-max=256KiB", "--log-level=error"]).args(flags);
+        command.envs(Timers::Short.variables());
         command.args([format!("--name=n{node}"), format!("--listen={}", self.addresses[node])]);
         command.arg(format!("--data-dir={}/{disk}-{node}", self.dir.path().display()));
         command.arg(if node < 3 { format!("--initial-cluster={}", list.join(",")) } else { "--join=true".into() });
@@ -53,7 +52,7 @@ impl Nodes {
     }
 
     fn client(&self) -> Cluster {
-        Cluster::new(&self.addresses[..3], connector(), Settings::default()).unwrap()
+        Cluster::new(&self.addresses[..3], connector(), Timers::Short.client_settings()).unwrap()
     }
 
     async fn status(&self, node: usize, holds: impl Fn(&NodeStatus) -> bool) -> NodeStatus {
@@ -62,7 +61,7 @@ impl Nodes {
             Ok(status) if holds(&status) => Ok(status),
             other => Err(format!("{other:?}")),
         };
-        eventually(status).await
+        eventually("the node has the status", status).await.unwrap()
     }
 
     /// Asks the node to retire until it refuses with this text.
@@ -74,24 +73,13 @@ impl Nodes {
             let message = answer.expect_err("the node must not retire").message().to_owned();
             if message.contains(why) { Ok(()) } else { Err(message) }
         };
-        eventually(refused).await;
+        eventually(why, refused).await.unwrap();
     }
 }
 
 impl Drop for Nodes {
     fn drop(&mut self) {
         (0..4).for_each(|node| self.kill(node));
-    }
-}
-
-async fn eventually<T, E: Debug>(attempt: impl AsyncFn() -> Result<T, E>) -> T {
-    let hangs = Instant::now() + Duration::from_secs(120);
-    loop {
-        match attempt().await {
-            Ok(value) => return value,
-            Err(error) => assert!(Instant::now() < hangs, "{error:?}"),
-        }
-        sleep(Duration::from_millis(50)).await;
     }
 }
 
@@ -103,9 +91,11 @@ async fn a_lost_cluster_retires_and_cannot_return() {
     (0..4).for_each(|node| nodes.start(node, "old", &[]));
     let (client, survivor, spare) = (nodes.client(), nodes.addresses[2].clone(), nodes.addresses[3].clone());
     let admin = client.admin();
-    let journal = eventually(async || client.journal_or_create(&name(), TrimPolicy::Checkpointed, 0).await).await;
+    let create = async || client.journal_or_create(&name(), TrimPolicy::Checkpointed, 0).await;
+    let journal = eventually("the journal is created", create).await.unwrap();
     nodes.status(3, |_| true).await;
-    eventually(async || admin.change_members(Change::AddLearner { address: spare.clone() }).await).await;
+    let add = async || admin.change_members(Change::AddLearner { address: spare.clone() }).await;
+    eventually("the spare is added", add).await.unwrap();
     let checkpoint = fill_and_checkpoint(&journal, "state").await;
     let last = journal.append(Entry::new("last")).await.unwrap();
     let has_all = |it: &NodeStatus| {
@@ -121,7 +111,8 @@ async fn a_lost_cluster_retires_and_cannot_return() {
         let read = entries(&journal).await;
         if read.len() == 31 { Ok(read) } else { Err(read.len()) }
     };
-    let (written, identity) = (eventually(read_all).await, journal.describe().await.unwrap().identity());
+    let written = eventually("all entries are read", read_all).await.unwrap();
+    let identity = journal.describe().await.unwrap().identity();
 
     nodes.refuses(2, &old, "n0 has its data").await;
     nodes.refuses(2, "another", "no data of that cluster").await;
@@ -131,7 +122,7 @@ async fn a_lost_cluster_retires_and_cannot_return() {
     nodes.refuses(2, &old, &format!("n1 ({}) does not answer", nodes.addresses[1])).await;
     nodes.start(1, "new", &[]);
     for _ in 0..2 {
-        eventually(async || admin.retire(&survivor, &old).await).await;
+        eventually("the survivor retires", async || admin.retire(&survivor, &old).await).await.unwrap();
     }
 
     let survey = admin.survey().await;
@@ -152,7 +143,7 @@ async fn a_lost_cluster_retires_and_cannot_return() {
     let admin = nodes.client().admin();
     let new = nodes.status(2, |it| it.ready).await.cluster_id;
     let publish = async |cluster: &str| {
-        let filling = eventually(async || admin.begin_filling(replacement()).await).await;
+        let filling = eventually("a filling begins", async || admin.begin_filling(replacement()).await).await.unwrap();
         filling.publish_superseding(Superseded { clusters: vec![cluster.into()], nodes: survey.members(&old) }).await
     };
     assert_eq!(reason(publish(&new).await), Some(Reason::Invalid));
@@ -188,7 +179,7 @@ async fn retiring_and_retired_logs_obey_the_access_rules() {
 async fn a_node_does_not_retire_for_an_older_generation() {
     let node = crate::Node::start().await;
     let admin = node.client.admin();
-    let filling = eventually(async || admin.begin_filling(replacement()).await).await;
+    let filling = eventually("a filling begins", async || admin.begin_filling(replacement()).await).await.unwrap();
     let own = filling.publish().await.unwrap().description;
     let probe = async |generation| {
         let generations = vec![Generation { name: own.name.clone(), generation }];

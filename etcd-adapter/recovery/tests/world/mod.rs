@@ -18,13 +18,13 @@ use etcd_replica::config::Config;
 use etcd_server::adapter::Adapter;
 use futures::FutureExt;
 use journal_client::{MemoryJournal, ReadJournal};
+use local_cluster::{PATIENCE, eventually};
 use proto::Position;
 use proto::etcd::{PutRequest, RangeRequest};
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
-pub const TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum entry size of the test journals. A request must fit into an entry, but an adapter's default request
 /// limit is larger than this size. So the tests lower that limit with the flag `REQUEST_BYTES_MAX`.
 pub const ENTRY_BYTES_MAX: usize = 1 << 20;
@@ -56,8 +56,9 @@ impl World {
         journal.set_clock(move || now.load(Ordering::Relaxed));
         let dir = tempfile::tempdir().unwrap();
         let flags = ["--checkpoint-tail-bytes=20000", "--listen-client-urls=http://127.0.0.1:0", REQUEST_BYTES_MAX];
-        let flags =
-            ["etcd-adapter", "--ephemeral", "--advertise-client-urls=http://127.0.0.1:1"].into_iter().chain(flags);
+        // The election timeout raises the request timeout to 45 s, so that a slow machine fails no put.
+        let first = ["etcd-adapter", "--ephemeral", "--advertise-client-urls=http://127.0.0.1:1"];
+        let flags = first.into_iter().chain(["--election-timeout=20000"]).chain(flags);
         let config = Config::load(flags, BTreeMap::new()).unwrap();
         let config = Config { checkpoint_every: Duration::from_millis(50), ..config };
         let adapter = Adapter::start_in(config, env(dir.path()), Some(Arc::new(journal.clone())), None).await.unwrap();
@@ -125,15 +126,8 @@ pub async fn get(adapter: &Adapter) -> usize {
 
 /// Waits until the archive's contents satisfy `has`.
 pub async fn until(archive: &Archive, timeline: Timeline, has: impl Fn(&Contents) -> bool) -> Contents {
-    let waiting = async {
-        loop {
-            match archive.contents(timeline).await {
-                Ok(contents) if has(&contents) => return contents,
-                _ => sleep(Duration::from_millis(50)).await,
-            }
-        }
-    };
-    timeout(TIMEOUT, waiting).await.expect("the archive gets the expected contents")
+    let found = async || archive.contents(timeline).await.ok().filter(&has);
+    eventually("the archive has the expected contents", found).await.unwrap()
 }
 
 /// The revision that the cluster had at a moment, according to a restore.
@@ -175,7 +169,7 @@ pub async fn any_moment_is_restored(archive: &Archive) {
             puts.extend(world.put_without_gap(archive, 0..100).await);
         }
     };
-    timeout(TIMEOUT, deleted).await.expect("old moments are deleted");
+    timeout(PATIENCE, deleted).await.expect("old moments are deleted");
     let tail = world.journal.check_tail().await.unwrap().tail;
     until(archive, timeline, |contents| contents.end() >= Some(tail)).await;
     copying.abort();

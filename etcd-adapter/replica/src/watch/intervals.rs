@@ -182,6 +182,9 @@ fn set_furthest(part: &mut [Node]) -> Option<Bytes> {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+    use std::cmp::Ordering;
+
     use super::*;
     use proptest::prelude::*;
 
@@ -255,31 +258,61 @@ mod tests {
         let range = |number: usize| Keys::of_request(format!("{number}/").into(), format!("{number}0").into()).unwrap();
         let mut intervals = Intervals::default();
         (0..RANGES).for_each(|number| intervals.insert(&range(number), number));
-        let began = std::time::Instant::now();
+        intervals.find(b"", |_| {});
+        assert_eq!(intervals.tree.len(), RANGES);
         for number in RANGES..RANGES + 2000 {
             let key = format!("{number}/1");
             let mut found = Vec::new();
             intervals.insert(&range(number), number);
             intervals.find(key.as_bytes(), |number| found.push(number));
             assert_eq!(found, [number]);
+            assert_eq!(intervals.added.len(), 1, "the tree was rebuilt");
             intervals.remove(&range(number), number);
             intervals.find(key.as_bytes(), |number| panic!("{number} is there still"));
         }
-        assert!(began.elapsed() < std::time::Duration::from_secs(3), "{:?}", began.elapsed());
+    }
+
+    thread_local! {
+    static COMPARISONS: Cell<usize> = const { Cell::new(0) };
+    }
+
+    /// A value that counts how often it is compared.
+    #[derive(Clone, Copy, Eq)]
+    struct Counted(usize);
+
+    impl Ord for Counted {
+        fn cmp(&self, other: &Counted) -> Ordering {
+            COMPARISONS.set(COMPARISONS.get() + 1);
+            self.0.cmp(&other.0)
+        }
+    }
+
+    impl PartialOrd for Counted {
+        fn partial_cmp(&self, other: &Counted) -> Option<Ordering> {
+            Some(self.cmp(other))
+        }
+    }
+
+    impl PartialEq for Counted {
+        fn eq(&self, other: &Counted) -> bool {
+            self.cmp(other).is_eq()
+        }
     }
 
     /// Removal must be fast, because it runs under the lock of the watch hub, and apply needs that lock to publish
     /// events.
     #[test]
     fn removing_many_watchers_of_one_key_is_fast() {
+        const WATCHERS: usize = 10_000;
         let of = |end: &'static str| Keys::of_request(Bytes::from_static(b"a"), Bytes::from(end)).unwrap();
         for keys in [of(""), of("b")] {
             let mut intervals = Intervals::default();
-            (0..200_000).for_each(|number| intervals.insert(&keys, number));
-            let began = std::time::Instant::now();
-            (0..200_000).for_each(|number| intervals.remove(&keys, number));
-            assert!(began.elapsed() < std::time::Duration::from_secs(3), "{:?}", began.elapsed());
-            intervals.find(b"a", |number| panic!("{number} is there still"));
+            (0..WATCHERS).for_each(|number| intervals.insert(&keys, Counted(number)));
+            COMPARISONS.set(0);
+            // The order is scattered, so that a linear search from either end would be slow.
+            (0..WATCHERS).for_each(|number| intervals.remove(&keys, Counted(number * 7919 % WATCHERS)));
+            assert!(COMPARISONS.get() < 100 * WATCHERS, "{} comparisons", COMPARISONS.get());
+            intervals.find(b"a", |Counted(number)| panic!("{number} is there still"));
         }
     }
 

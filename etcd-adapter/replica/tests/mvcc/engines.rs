@@ -3,7 +3,6 @@
 use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use etcd_http2::memory::Claim;
 use etcd_replica::store::{Batch, Depth, Memory, RocksOptions, Store, StoreError};
@@ -11,6 +10,7 @@ use etcd_replica::view::{ReadError, View};
 use etcd_state::command::{Command, DeleteRange, EntryBody, Put};
 use etcd_state::mvcc::{Answer, At, Revision, Row};
 use futures::executor::block_on;
+use local_cluster::PATIENCE;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proto::Position;
@@ -261,7 +261,7 @@ fn rows_are_dropped_without_the_index_lock() {
         let locked = replica.state.write();
         let (store, (done, ended)) = (replica.store.clone(), std::sync::mpsc::channel());
         std::thread::spawn(move || done.send(store.compact(At::default(), At::start_of(200))));
-        ended.recv_timeout(Duration::from_secs(20)).expect("the compaction does not wait for the index lock").unwrap();
+        ended.recv_timeout(PATIENCE).expect("the compaction does not wait for the index lock").unwrap();
         drop(locked);
         assert_eq!(all_rows(&replica.store).len(), 12);
     }
@@ -357,6 +357,10 @@ fn kv_c4_a_compaction_continues_after_a_kill() {
         while first.is_none_or(|first| tables() < Some(first + files)) {
             first = first.or_else(tables);
             assert!(child.try_wait().unwrap().is_none(), "the victim exited before it was killed");
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "the kill must come before the victim ends, so this looks more often than `eventually`"
+            )]
             std::thread::sleep(std::time::Duration::from_millis(2));
         }
         child.kill().unwrap();

@@ -17,6 +17,7 @@ use etcd_state::command::{
 use etcd_state::mvcc::{Answer, Application, At, Found, Refusal, Step, ValueLost, Values, apply};
 use futures::FutureExt;
 use futures::executor::block_on;
+use local_cluster::PATIENCE;
 use proto::mvccpb;
 
 use crate::replica::{Replica, entries};
@@ -350,9 +351,13 @@ fn a_txn_that_reads_values_does_not_block_apply() {
         let (view, revision) = (view.clone(), replica.state.read().revision());
         let reader = std::thread::spawn(move || block_on(view.txn(&txn, &mut Claim::unbounded())).unwrap());
         // Until `stall` is dropped, the reader waits inside the store. It must not hold the index lock meanwhile.
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "lets the reader reach the store, but the test passes without that"
+        )]
         std::thread::sleep(Duration::from_millis(100));
         assert!(!reader.is_finished());
-        assert!(replica.state.try_write_for(Duration::from_millis(500)).is_some(), "the reader holds the index lock");
+        assert!(replica.state.try_write_for(PATIENCE).is_some(), "the reader holds the index lock");
         drop(stall);
         let read = reader.join().unwrap();
         assert!(read.succeeded && read.revision == revision);

@@ -2,6 +2,7 @@
 //! other. The results must not depend on batching, the storage engine, garbage collection or restarts.
 
 #![allow(clippy::unwrap_used)]
+#![warn(clippy::disallowed_methods)]
 
 mod agreement;
 mod determinism;

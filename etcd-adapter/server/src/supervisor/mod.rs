@@ -540,7 +540,7 @@ mod tests {
         };
         let mut signals = Signals::new().unwrap();
         kill_process(getpid(), SentSignal::HUP).unwrap();
-        let paused = timeout(Duration::from_secs(30), supervisor.pause(Duration::from_secs(300), &mut signals)).await;
+        let paused = timeout(local_cluster::PATIENCE, supervisor.pause(Duration::from_secs(300), &mut signals)).await;
         assert_eq!(paused, Ok(true));
     }
 }

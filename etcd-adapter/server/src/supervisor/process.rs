@@ -139,8 +139,7 @@ fn activity(stat: &str) -> Option<(bool, u64)> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
+    use local_cluster::eventually;
     use rustix::process::{Pid, Signal, kill_process};
 
     use super::*;
@@ -154,21 +153,10 @@ mod tests {
         });
         let launch = Launch::of_member(MemberLaunch { command, queues: Vec::new() });
         let mut child = AdapterProcess::start(&launch, &[]).unwrap();
-        let mut until = async |holds: fn(&mut AdapterProcess) -> bool| {
-            let held = async {
-                while !holds(&mut child) {
-                    tokio::time::sleep(Duration::from_millis(10)).await;
-                }
-            };
-            tokio::time::timeout(Duration::from_secs(60), held).await.unwrap();
-        };
-        until(|child| child.has_run() && child.ticks > 0).await;
-        until(|child| {
-            let id = Pid::from_raw(child.process.id().unwrap().try_into().unwrap()).unwrap();
-            kill_process(id, Signal::STOP).unwrap();
-            !child.has_run()
-        })
-        .await;
+        eventually("the busy process has run", async || child.has_run() && child.ticks > 0).await.unwrap();
+        let id = Pid::from_raw(child.process.id().unwrap().try_into().unwrap()).unwrap();
+        kill_process(id, Signal::STOP).unwrap();
+        eventually("the stopped process has not run", async || !child.has_run()).await.unwrap();
     }
 
     #[test]

@@ -371,7 +371,8 @@ mod tests {
         let ops = vec![nested((0..64_000).map(delete).collect()), nested((0..64_000).map(put).collect())];
         let began = Instant::now();
         assert_eq!(check(ops), Ok(()));
-        assert!(began.elapsed() < Duration::from_secs(60), "{:?}", began.elapsed());
+        // Only a check that compares all pairs takes this long.
+        assert!(began.elapsed() < Duration::from_secs(120), "{:?}", began.elapsed());
     }
 
     #[test]

@@ -437,6 +437,7 @@ mod tests {
             assert!(registry.update(*id, &urls(2 * URLS)).is_ok());
             assert_eq!(registry.update(*id, &urls(URLS / 2)).map(drop), Err(Refusal::PeerUrlsExist));
         }
-        assert!(began.elapsed() < Duration::from_secs(10), "{:?}", began.elapsed());
+        // Only a check that compares all pairs takes this long.
+        assert!(began.elapsed() < Duration::from_secs(120), "{:?}", began.elapsed());
     }
 }

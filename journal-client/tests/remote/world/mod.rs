@@ -306,7 +306,7 @@ impl World {
     }
 }
 
-/// Settings for tests, with a timeout that suffices on a busy machine.
+/// The settings of most tests.
 pub fn test_settings() -> Settings {
     Settings { leader_timeout: Duration::from_secs(5), ..Settings::default() }
 }

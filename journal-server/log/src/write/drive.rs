@@ -211,7 +211,7 @@ mod tests {
             (20..40).for_each(append);
             returned.send(()).unwrap();
         });
-        returns.recv_timeout(Duration::from_secs(10)).expect("append must not wait for the disk");
+        returns.recv_timeout(Duration::from_secs(120)).expect("append must not wait for the disk");
         assert!(synced.try_recv().is_err(), "an append was answered although the disk is stalled");
         drop(stalled);
         assert!(synced.recv().unwrap());

@@ -2,6 +2,8 @@
 //! checked by an oracle that knows which requests were acknowledged. `docs/TESTING.md` explains how to run and replay
 //! them.
 
+#![warn(clippy::disallowed_methods)]
+
 mod case;
 mod filling;
 mod flips;

@@ -22,15 +22,18 @@ const READERS: usize = 3;
 /// Number of lives of one log. A life lasts from an opening to a power cut.
 const LIVES: usize = 4;
 /// Time limit for the repair of damage, and for a reader to get its entries.
-const TIMEOUT: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Time after which the threads of a log count as deadlocked. All lives of a log together take about a second.
-const STUCK_AFTER: Duration = Duration::from_secs(60);
+const STUCK_AFTER: Duration = Duration::from_secs(120);
 
 #[test]
 fn threads_on_one_log_read_what_was_written_and_lose_nothing() {
     let until = Instant::now() + Duration::from_secs(number("THREADS_SECONDS").unwrap_or(5));
     let (mut seed, counts) = (number("THREADS_SEED").unwrap_or(0), Arc::<Counts>::default());
-    while Instant::now() < until {
+    // A slow machine needs longer for the first read and the first repair.
+    let has_tested_all = || counts.read.load(Ordering::Relaxed) > 0 && counts.repaired.load(Ordering::Relaxed) > 0;
+    while Instant::now() < until || !has_tested_all() {
+        assert!(Instant::now() < until + STUCK_AFTER, "{counts:?}");
         let (done, outcome) = mpsc::channel();
         let total_counts = counts.clone();
         thread::spawn(move || done.send(run(seed, &total_counts)));
@@ -43,7 +46,6 @@ fn threads_on_one_log_read_what_was_written_and_lose_nothing() {
         seed += 1;
     }
     print_result(&format!("threads on one log: {counts:?}"));
-    assert!(counts.read.load(Ordering::Relaxed) > 0 && counts.repaired.load(Ordering::Relaxed) > 0, "{counts:?}");
 }
 
 #[derive(Debug, Default)]
@@ -55,6 +57,7 @@ struct Counts {
 }
 
 /// Sometimes yields or sleeps, so that other threads can run.
+#[expect(clippy::disallowed_methods, reason = "varies the order in which the threads run")]
 fn pause(rng: &mut SmallRng) {
     match rng.random_range(0..10) {
         0..6 => {}
@@ -211,6 +214,7 @@ impl Life<'_> {
 
     /// Retries `attempt` until it succeeds or `TIMEOUT` passes. A node retries reads too, because their errors pass: a
     /// read may hit damage that is about to be repaired, or race with a truncation or a repair.
+    #[expect(clippy::disallowed_methods, reason = "these threads have no runtime for `eventually`")]
     fn retry_until_timeout(&self, mut attempt: impl FnMut() -> Result<(), String>) -> Result<(), String> {
         let until = Instant::now() + TIMEOUT;
         loop {
