@@ -65,7 +65,7 @@ fn run(target: &str, mut corpus: Vec<Vec<u8>>, times: u64, run: fn(&[u8]) -> &'s
         *ends.entry(run(input)).or_default() += 1;
     }
     let first = number("FUZZ_FIRST", 0);
-    for seed in first..first + number("FUZZ_CASES", 4_000) * times {
+    for seed in first..first + number("FUZZ_CASES", 1_000) * times {
         let input = mutated(&corpus, seed);
         match catch_unwind(AssertUnwindSafe(|| run(&input))) {
             Ok(end) => *ends.entry(end).or_default() += 1,

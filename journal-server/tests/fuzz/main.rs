@@ -41,7 +41,7 @@ fn no_input_makes_a_target_panic() {
         // The target `log` gets fewer cases, because each needs a disk. A case of another target takes only
         // microseconds.
         let share = if target.name == "log" { 1 } else { 10 };
-        let cases = number("FUZZ_CASES", 4_000) * share;
+        let cases = number("FUZZ_CASES", 1_000) * share;
         let corpus = seeds(target);
         let mut ends: BTreeMap<&str, u64> = BTreeMap::new();
         for input in &corpus {

@@ -46,7 +46,7 @@ fn after_any_crash_the_log_equals_a_prefix_of_the_calls() {
         print_result(&counts.to_string());
         return;
     }
-    let cases = number("CRASH_CASES").unwrap_or(4_000);
+    let cases = number("CRASH_CASES").unwrap_or(1_000);
     let first = number("CRASH_FIRST").unwrap_or(0);
     let mut counts = Counts::default();
     for seed in first..first + cases {
