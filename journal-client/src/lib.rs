@@ -5,8 +5,9 @@
 //! cluster, [`MemoryJournal`] within a process, and the `conformance` suite checks that both fulfil the contract.
 //!
 //! Only [`refusal`], the remote journal, `checkpoint` and `fuzz` use wire types, and only [`transport`] uses sockets.
-//! [`tls`] is here because both `journal-server` and `etcd-adapter` use it.
+//! [`tls`] and [`Backoff`] are here because both `journal-server` and `etcd-adapter` use them.
 
+mod backoff;
 mod channel;
 mod checkpoint;
 mod checkpoint_writer;
@@ -24,6 +25,7 @@ mod remote;
 pub mod tls;
 pub mod transport;
 
+pub use backoff::Backoff;
 pub use checkpoint::{Checkpoint, ContentHash, Registered};
 pub use checkpoint_writer::{CheckpointWriter, PieceError};
 pub use error::{AppendError, Error, Reason, Refusal, TailError};

@@ -18,6 +18,7 @@ use etcd_replica::failover::tunnel::GREETING;
 use etcd_server::front::connection::{Stream, TLS_FIRST_BYTE};
 use etcd_server::front::listen::{ClientListener, Role, connections_max};
 use etcd_server::front::passed;
+use journal_client::Backoff;
 use journal_client::tls::Handshakes;
 use journal_client::transport::Io;
 use parking_lot::Mutex;
@@ -33,9 +34,6 @@ use super::settings::Settings;
 const FIRST_BYTES_MAX: Duration = Duration::from_secs(5);
 /// The most bytes that are peeked at: one TLS record, which holds the ClientHello.
 const PEEK_BYTES: usize = 5 + (16 << 10);
-/// The first pause before the next peek at an incomplete ClientHello. It doubles each time (backoff), so that a stalled
-/// connection costs only ten peeks. Waiting for readability would not work, because peeked bytes stay readable.
-const PEEK_AGAIN: Duration = Duration::from_millis(5);
 /// Connections that may wait for stock etcd.
 const WAITING_MAX: usize = 64;
 
@@ -181,7 +179,8 @@ fn descriptor(stream: &Stream) -> io::Result<BorrowedFd<'_>> {
 
 /// Finds the protocol of a connection, and whether it uses TLS, without consuming a byte.
 async fn peek(stream: &mut Stream) -> io::Result<(Protocol, bool)> {
-    let (mut bytes, mut pause) = (vec![0; PEEK_BYTES], PEEK_AGAIN);
+    let mut bytes = vec![0; PEEK_BYTES];
+    let mut backoff = Backoff::CALL;
     loop {
         let mut peek = |socket: BorrowedFd<'_>| io::Result::Ok(recv(socket, &mut bytes[..], RecvFlags::PEEK)?.0);
         let length = match stream {
@@ -195,8 +194,8 @@ async fn peek(stream: &mut Stream) -> io::Result<(Protocol, bool)> {
         if let Some(protocol) = protocol_of(&bytes[..length]) {
             return Ok((protocol, bytes[0] == TLS_FIRST_BYTE));
         }
-        sleep(pause).await;
-        pause *= 2;
+        // Waiting for readability would not work, because peeked bytes stay readable.
+        sleep(backoff.next_delay()).await;
     }
 }
 

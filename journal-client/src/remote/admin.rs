@@ -18,8 +18,9 @@ use proto::{JournalId, JournalName, Lineage, NodeId, Position};
 use tokio::time::Instant;
 use tonic::{Response, Status};
 
-use super::nodes::{Backoff, ClusterChannel, Nodes};
+use super::nodes::{ClusterChannel, Nodes};
 use super::{Cluster, Settings};
+use crate::backoff::Backoff;
 use crate::checkpoint::Registered;
 use crate::error::Error;
 use crate::identity::FilledFrom;
@@ -387,7 +388,7 @@ impl Admin {
         F: Future<Output = Result<Response<T>, Status>> + Send,
     {
         let deadline = Instant::now() + self.settings.leader_timeout;
-        let mut backoff = Backoff::new();
+        let mut backoff = Backoff::LEADER;
         let mut hint = only.map(str::to_owned);
         let mut round_robin = self.nodes.addresses().into_iter().cycle();
         loop {

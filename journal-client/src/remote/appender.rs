@@ -9,9 +9,9 @@ use async_trait::async_trait;
 use tokio::time::Instant;
 
 use super::leader::{Failure, Leader};
-use super::nodes::Backoff;
 use super::queue::{End, Kind, Next, Queue, Wanted};
 use super::stream::{self, AppendStream};
+use crate::backoff::Backoff;
 use crate::error::{AppendError, Error, Reason, Refusal};
 use crate::journal::{Appender, Entry, Ticket};
 use proto::Position;
@@ -52,14 +52,14 @@ impl Drop for SharedAppender {
 
 async fn drive_shared(guard: DriverGuard, leader: Arc<Leader>) {
     let queue = &guard.0;
-    let mut backoff = Backoff::new();
+    let mut backoff = Backoff::LEADER;
     while queue.wanted().await == Wanted::Stream {
         match open_for_waiting_entries(queue, &leader).await {
             Ok(Some(stream)) => {
                 let opened = Instant::now();
                 stream.run().await;
                 // Back off if the stream ended right after it was opened, to avoid a busy reconnect loop.
-                if opened.elapsed() < Backoff::LONGEST {
+                if opened.elapsed() < backoff.longest() {
                     tokio::time::sleep(backoff.next_delay()).await;
                 } else {
                     backoff.reset();
@@ -75,7 +75,7 @@ async fn drive_shared(guard: DriverGuard, leader: Arc<Leader>) {
 /// meanwhile is rejected with the refusal of the latest attempt. A permanent refusal is returned as the error, and
 /// applies to all waiting entries. Returns `None` once no entry is waiting.
 async fn open_for_waiting_entries(queue: &Arc<Queue>, leader: &Arc<Leader>) -> Result<Option<AppendStream>, Refusal> {
-    let mut backoff = Backoff::new();
+    let mut backoff = Backoff::LEADER;
     let mut last = Refusal::new(Reason::NotLeader, "no node has answered yet");
     loop {
         let mut wait = std::time::Duration::ZERO;
@@ -192,7 +192,7 @@ async fn open_before_deadline(
     at: Option<Position>,
 ) -> Result<AppendStream, Failure> {
     let deadline = Instant::now() + leader.leader_timeout;
-    let mut backoff = Backoff::new();
+    let mut backoff = Backoff::LEADER;
     loop {
         let failure = match stream::open(queue, leader, at).await {
             Ok(stream) => return Ok(stream),

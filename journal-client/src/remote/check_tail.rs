@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::leader::{Failure, Leader};
 use super::near::{self, Near, NearNode};
-use super::nodes::Backoff;
+use crate::backoff::Backoff;
 use crate::error::Error;
 use crate::journal::Tail;
 
@@ -94,7 +94,7 @@ impl CheckTail {
     /// Sends requests until no caller waits.
     async fn rounds(self: Arc<Self>, mut asking: TaskGuard) {
         let mut callers = Vec::new();
-        let mut backoff = Backoff::new();
+        let mut backoff = Backoff::LEADER;
         loop {
             {
                 let mut state = self.callers.lock();

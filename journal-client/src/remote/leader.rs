@@ -21,7 +21,8 @@ use tokio::time::{Duration, Instant, timeout};
 use tonic::{Response, Status};
 
 use super::marks::Marks;
-use super::nodes::{Backoff, ClusterChannel, Nodes};
+use super::nodes::{ClusterChannel, Nodes};
+use crate::backoff::Backoff;
 use crate::error::{Error, Reason, Refusal};
 use crate::metrics::Metrics;
 use crate::refusal::error_of_status;
@@ -395,7 +396,7 @@ impl Leader {
         F: Future<Output = Result<Response<T>, Status>> + Send,
     {
         let deadline = Instant::now() + self.leader_timeout;
-        let mut backoff = Backoff::new();
+        let mut backoff = Backoff::LEADER;
         loop {
             let failure = match self.ask_once(&call).await {
                 Ok((_, answer)) => return Ok(answer),

@@ -36,12 +36,13 @@ use check_tail::CheckTail;
 use describe::first_to_describe;
 pub use filling::{Filling, FillingKind, NewFilling, Published};
 use leader::Leader;
-use nodes::{Backoff, Nodes};
+use nodes::Nodes;
 pub use retired::{RetiredJournal, RetiredLogs};
 pub use run::RunReader;
 pub use survey::Survey;
 pub use tail::TailFrom;
 
+use crate::backoff::Backoff;
 use crate::checkpoint::{Checkpoint, Registered};
 use crate::error::{AppendError, Error, Reason};
 use crate::journal::{Appender, Description, Entry, Journal, ReadJournal, Tail, TailStream, TrimPolicy};
@@ -118,7 +119,7 @@ impl Cluster {
         let which = Which::Name(name.as_str().to_owned());
         let begun = tokio::time::Instant::now();
         let deadline = begun + self.settings.leader_timeout;
-        let mut backoff = Backoff::new();
+        let mut backoff = Backoff::LEADER;
         loop {
             let first = first_to_describe(&self.nodes, which.clone(), self.settings.attempt_timeout);
             let error = match first.await {

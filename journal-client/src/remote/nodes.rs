@@ -11,7 +11,6 @@ use proto::journal::catalogue_client::CatalogueClient;
 use proto::journal::cluster_client::ClusterClient;
 use proto::journal::journal_client::JournalClient;
 use proto::journal::retirement_client::RetirementClient;
-use tokio::time::Duration;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
@@ -171,28 +170,4 @@ impl Nodes {
 
 fn limits(client: JournalClient<ClusterChannel>) -> JournalClient<ClusterChannel> {
     client.max_decoding_message_size(MESSAGE_BYTES_MAX)
-}
-
-/// Backoff between attempts. It starts short, because a new leader is usually available within milliseconds.
-pub(crate) struct Backoff(Duration);
-
-impl Backoff {
-    const FIRST: Duration = Duration::from_millis(5);
-    pub const LONGEST: Duration = Duration::from_millis(160);
-
-    pub fn new() -> Self {
-        Backoff(Self::FIRST)
-    }
-
-    pub fn reset(&mut self) {
-        self.0 = Self::FIRST;
-    }
-
-    /// The next pause. Each is a quarter longer than the one before, up to `LONGEST`. So the pauses add little to the
-    /// time that an election takes.
-    pub fn next_delay(&mut self) -> Duration {
-        let now = self.0;
-        self.0 = (now + now / 4).min(Self::LONGEST);
-        now
-    }
 }

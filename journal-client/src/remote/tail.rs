@@ -14,8 +14,8 @@ use tokio::time::Instant;
 use tonic::Streaming;
 
 use super::leader::{Failure, Leader};
-use super::nodes::Backoff;
 use super::run::RunReader;
+use crate::backoff::Backoff;
 use crate::error::{Error, Reason, TailError};
 use crate::journal::{Run, TailStream};
 use crate::refusal::error_of_status;
@@ -48,7 +48,7 @@ pub(super) async fn tail(leader: Arc<Leader>, prefer: TailFrom, from: Position) 
         source: None,
         avoid: None,
         next_in_turn: 0,
-        backoff: Backoff::new(),
+        backoff: Backoff::LEADER,
         stall_timeout: STALL_TIMEOUT,
         invalid_run_from: None,
         ended: false,
@@ -265,7 +265,7 @@ impl RemoteTail {
 fn search(leader: Arc<Leader>, delay: Duration) -> BoxFuture<'static, String> {
     async move {
         tokio::time::sleep(delay).await;
-        let mut backoff = Backoff::new();
+        let mut backoff = Backoff::LEADER;
         loop {
             match leader.find().await {
                 Ok(address) => return address,

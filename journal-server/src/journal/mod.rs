@@ -30,6 +30,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use journal_client::Backoff;
 use parking_lot::Mutex;
 use proto::{JournalId, NodeId};
 use tokio::sync::{RwLock, mpsc, watch};
@@ -525,6 +526,7 @@ async fn note_members(
     stop: CancellationToken,
 ) {
     let (mut changes, mut progress_changes) = (replica.watch_status(), progress.watch());
+    let mut backoff = Backoff::RESTART;
     let mut pause = Duration::ZERO;
     loop {
         let status = replica.status();
@@ -560,9 +562,10 @@ async fn note_members(
         {
             let journal = replica.log().name();
             tracing::warn!(journal, "the members could not be noted in the node file: {error}");
-            pause = (pause * 2).clamp(Duration::from_secs(1), Duration::from_secs(30));
+            pause = backoff.next_delay();
             continue;
         }
+        backoff.reset();
         pause = Duration::ZERO;
         tokio::select! {
             biased;

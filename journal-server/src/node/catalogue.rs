@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
+use journal_client::Backoff;
 use parking_lot::{Mutex, RwLock};
 use proto::{JournalId, JournalName, Trouble};
 use tokio::sync::{mpsc, watch};
@@ -23,10 +24,6 @@ use crate::raft::CommandError;
 use crate::refusal::{self, Reason, Refusal};
 use crate::state::{Catalogue, Command, GroupState, Journal, JournalRecord, Member, Outcome, Stage};
 use journal_log::Options;
-
-/// The first pause and the longest pause before a failed operation is tried again. The pause doubles with each attempt.
-const RETRY_MIN: Duration = Duration::from_millis(200);
-const RETRY_MAX: Duration = Duration::from_secs(10);
 
 /// A replica that stops by itself is opened again after a pause, which doubles with each stop. Once the reopened
 /// replica has run for this long, the pause is reset.
@@ -80,6 +77,7 @@ struct Attempt {
 /// after the replica was reopened.
 struct Stops {
     count: u32,
+    backoff: Backoff,
     /// When the replica may be opened again. `None` while it runs.
     due: Option<Instant>,
     opened: Instant,
@@ -88,7 +86,7 @@ struct Stops {
 
 impl Stops {
     fn new(check: Check) -> Stops {
-        Stops { count: 0, due: None, opened: Instant::now(), check }
+        Stops { count: 0, backoff: Backoff::RESTART, due: None, opened: Instant::now(), check }
     }
 
     /// Whether the replica, which has stopped, may be opened again now. The pause before that doubles with each stop
@@ -97,7 +95,7 @@ impl Stops {
         let now = Instant::now();
         let Some(due) = self.due else {
             self.count += 1;
-            let pause = RETRY_MIN.saturating_mul(1 << (self.count - 1).min(16)).min(RETRY_MAX);
+            let pause = self.backoff.next_delay();
             self.due = Some(now + pause);
             let (why, trouble, stops) = (why(), Trouble::JOURNAL_STOPPED, self.count);
             tracing::warn!(%trouble, journal, stops, ?pause, "replica stopped, opening it again: {why}");
@@ -419,7 +417,7 @@ impl Groups {
                 reported.send_replace(true);
             })
         };
-        let mut pause = RETRY_MIN;
+        let mut backoff = Backoff::RESTART;
         loop {
             let genesis = GroupState::Journal(Journal { start: record.first, closed_at: None });
             let opening = Opening { give_up, on_wait: &on_wait };
@@ -450,8 +448,7 @@ impl Groups {
                     }
                 }
             }
-            give_up.run_until_cancelled(tokio::time::sleep(pause)).await?;
-            pause = (pause * 2).min(RETRY_MAX);
+            give_up.run_until_cancelled(tokio::time::sleep(backoff.next_delay())).await?;
         }
     }
 
@@ -596,11 +593,14 @@ pub(super) async fn next_change<T>(watched: &mut watch::Receiver<T>) {
 async fn follow(groups: Arc<Groups>) {
     let mut state = groups.system.replica().watch_state();
     let stop = groups.shared.stop.clone();
-    let mut pause = RETRY_MIN;
+    let mut backoff = Backoff::RESTART;
     loop {
-        let done = groups.follow_once().await;
-        let again = if done { Duration::MAX } else { pause };
-        pause = if done { RETRY_MIN } else { (pause * 2).min(RETRY_MAX) };
+        let again = if groups.follow_once().await {
+            backoff.reset();
+            Duration::MAX
+        } else {
+            backoff.next_delay()
+        };
         tokio::select! {
             biased;
             () = stop.cancelled() => return,
@@ -639,7 +639,7 @@ mod tests {
         for stop in 1..=5 {
             assert!(health.live(), "before stop {stop}");
             assert!(!stops.may_reopen("a", String::new), "a stopped replica must not reopen without a pause");
-            tokio::time::sleep(RETRY_MAX).await;
+            tokio::time::sleep(Backoff::RESTART.longest()).await;
             assert!(stops.may_reopen("a", String::new));
         }
         assert!(!health.live());

@@ -5,6 +5,7 @@
 use std::io;
 use std::time::Duration;
 
+use journal_client::Backoff;
 use tokio::time::Instant;
 
 use crate::process::offload::Offload;
@@ -13,18 +14,13 @@ use journal_log::{Error, Log, LogEntry};
 /// How long a read waits for a hole to be filled, or for the disk to answer again, before it fails and the group stops.
 pub const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// First and longest pause before a failed read is retried. The pause doubles with each attempt. Reads can fail for a
-/// moment while a storage path fails over or a volume is reattached.
-const RETRY_MIN: Duration = Duration::from_millis(10);
-const RETRY_MAX: Duration = Duration::from_secs(1);
-
 /// Reads entries of `[from, to)`, up to `max_bytes`. The first entry is returned even if it is larger.
 pub async fn read(log: &Log, offload: Offload, from: u64, to: u64, max_bytes: usize) -> io::Result<Vec<LogEntry>> {
     if let Some(entries) = log.read_cached(from, to, max_bytes) {
         return Ok(entries);
     }
     let deadline = Instant::now() + READ_TIMEOUT;
-    let mut pause = RETRY_MIN;
+    let mut backoff = Backoff::CALL;
     let mut holes = log.watch_holes();
     loop {
         holes.mark_unchanged();
@@ -41,10 +37,14 @@ pub async fn read(log: &Log, offload: Offload, from: u64, to: u64, max_bytes: us
                     return Err(Error::Damaged { hole }.into());
                 }
             }
-            // `Invalid` is retried, too, because the read may have seen bytes from before a repair.
-            Err(Error::Io { .. } | Error::Invalid { .. }) if Instant::now() + pause < deadline => {
+            // Reads can fail for a moment while a storage path fails over or a volume is reattached. `Invalid` is
+            // retried, too, because the read may have seen bytes from before a repair.
+            Err(error @ (Error::Io { .. } | Error::Invalid { .. })) => {
+                let pause = backoff.next_delay();
+                if Instant::now() + pause >= deadline {
+                    return Err(io::Error::other(error));
+                }
                 tokio::time::sleep(pause).await;
-                pause = (pause * 2).min(RETRY_MAX);
             }
             Err(error) => return Err(io::Error::other(error)),
             Ok(entries) => return Ok(entries),

@@ -22,7 +22,7 @@
 
 use std::time::Duration;
 
-use journal_client::{Checkpoint, Description};
+use journal_client::{Backoff, Checkpoint, Description};
 use proto::{JournalId, Position};
 use tokio::time::Instant;
 
@@ -46,9 +46,6 @@ const UPLOAD_MAX: Duration = Duration::from_secs(100);
 /// An old unfinished checkpoint that an adapter finds at its start needs to be idle for only this part of the usual
 /// time. That is still longer than a writer's rest between two pieces.
 const OLD_IDLE_PART: u32 = 3;
-/// Shortest and longest pause after an attempt that failed. The pause doubles with each failure in a row.
-const RETRY_MIN: Duration = Duration::from_secs(10);
-const RETRY_MAX: Duration = Duration::from_secs(600);
 
 /// The newest registered checkpoint, and the size of the journal after it. Without a checkpoint, the size is that of
 /// the whole journal.
@@ -140,7 +137,7 @@ pub struct Schedule {
     old: Option<JournalId>,
     /// The unfinished checkpoint that this adapter gave up. It may be replaced at once.
     given_up: Option<JournalId>,
-    failures: u32,
+    backoff: Backoff,
     /// No attempt begins before this time.
     pause_until: Option<Instant>,
     /// The size of the state when this adapter began its last attempt.
@@ -159,7 +156,7 @@ impl Schedule {
             unfinished: None,
             old: None,
             given_up: None,
-            failures: 0,
+            backoff: Backoff::UPLOAD,
             pause_until: None,
             attempt_bytes: 0,
         }
@@ -226,14 +223,15 @@ impl Schedule {
 
     /// An attempt of this adapter has registered its checkpoint.
     pub fn succeeded(&mut self) {
-        (self.failures, self.pause_until, self.given_up) = (0, None, None);
+        self.backoff.reset();
+        self.pause_until = None;
+        self.given_up = None;
     }
 
     /// Records that an attempt of this adapter has failed after running for `took`.
     pub fn failed(&mut self, checkpoint: JournalId, took: Duration, now: Instant) {
-        let pause = RETRY_MIN * 2u32.saturating_pow(self.failures.min(16));
-        self.failures += 1;
-        self.pause_until = Some(now + pause.min(RETRY_MAX).max(PAUSE_FACTOR * took.min(UPLOAD_MAX)));
+        let pause = self.backoff.next_delay().max(PAUSE_FACTOR * took.min(UPLOAD_MAX));
+        self.pause_until = Some(now + pause);
         self.given_up = Some(checkpoint);
     }
 }

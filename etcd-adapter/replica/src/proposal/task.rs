@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use journal_client::{AppendError, Appender, Entry, Journal, Reason, Ticket};
+use journal_client::{AppendError, Appender, Backoff, Entry, Journal, Reason, Ticket};
 use proto::{Position, Trouble};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
@@ -40,9 +40,6 @@ const IN_FLIGHT_MAX: usize = 2;
 const UNANSWERED_MAX: usize = 16;
 /// Interval between two status reports.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
-/// Shortest and longest pause between attempts to reach a leader (exponential backoff).
-const RETRY_MIN: Duration = Duration::from_millis(20);
-const RETRY_MAX: Duration = Duration::from_millis(500);
 /// Time for which ordinary commands are refused after the journal reported a lack of space, unless the journal's leader
 /// changes first ([`Proposer::on_new_leader`]).
 const OUT_OF_SPACE_FOR: Duration = Duration::from_secs(1);
@@ -211,15 +208,14 @@ impl Proposals {
     }
 
     async fn run_stream(&mut self) -> EndReason {
-        let mut pause = RETRY_MIN;
+        let mut backoff = Backoff::CALL;
         loop {
             let appender = match self.journal.appender().await {
                 Ok(appender) => appender,
                 Err(error) => {
                     tracing::debug!("no append stream: {error}");
                     self.forget_unwanted();
-                    sleep(pause).await;
-                    pause = (pause * 2).min(RETRY_MAX);
+                    sleep(backoff.next_delay()).await;
                     continue;
                 }
             };
@@ -241,9 +237,10 @@ impl Proposals {
             }
             self.drop_readers();
             // Resend at once if the stream acknowledged an entry, because the journal worked until this failure.
-            pause = if self.acknowledged { RETRY_MIN } else { (pause * 2).min(RETRY_MAX) };
-            if !self.acknowledged {
-                sleep(pause).await;
+            if self.acknowledged {
+                backoff.reset();
+            } else {
+                sleep(backoff.next_delay()).await;
             }
         }
     }

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use journal_client::Backoff;
 use proto::Trouble;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -19,8 +20,6 @@ use crate::raft::reading::READ_TIMEOUT;
 use crate::raft::{Replica, Role};
 use journal_log::{Error, Hole, Log, LogEntry};
 
-const PAUSE_MIN: Duration = Duration::from_millis(50);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Interval at which the damaged frames are read from the disk again, in case they have become readable.
 const RECHECK: Duration = Duration::from_secs(3);
 
@@ -81,7 +80,9 @@ impl HoleFiller {
         let journal = self.log.name();
         let check = self.shared.health.check(format!("entries of {journal}"));
         let mut deadline = Instant::now() + READ_TIMEOUT;
-        let (mut stopped, mut pause, mut checked) = (false, PAUSE_MIN, Instant::now());
+        let mut stopped = false;
+        let mut backoff = Backoff::CALL;
+        let mut checked = Instant::now();
         let mut why = String::new();
         loop {
             if !self.is_needed() {
@@ -118,9 +119,8 @@ impl HoleFiller {
             } else {
                 check.degraded(Trouble::DAMAGED, format!("{journal}: being repaired: {why}"))
             }
-            let wake = Instant::now() + pause;
+            let wake = Instant::now() + backoff.next_delay();
             tokio::time::sleep_until(if stopped { wake } else { wake.min(deadline) }).await;
-            pause = (pause * 2).min(PAUSE_MAX);
             if checked.elapsed() >= RECHECK {
                 self.recheck().await;
                 checked = Instant::now();

@@ -7,6 +7,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use journal_client::Backoff;
 use proto::Trouble;
 use tokio_util::sync::CancellationToken;
 
@@ -18,7 +19,7 @@ use crate::journal::repair::registry::{Holder, LogUnderRepair};
 use crate::raft;
 use journal_log::{Damaged, Error, Hole, LogEntry, Opened};
 
-const PAUSE_MIN: Duration = Duration::from_millis(100);
+/// Longest pause between two rounds. It is short, because the group may lack its majority until this log is repaired.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// Bytes that are read at once while the log is locked. Bounded, because answers to peers wait for the same lock.
 const STEP_BYTES: usize = 4 << 20;
@@ -33,7 +34,8 @@ pub async fn before_start(
 ) -> anyhow::Result<Opened> {
     let log = LogUnderRepair::new(damaged);
     let _registration = shared.repairs.register(group, Holder::Waiting(log.clone()));
-    let (mut pause, mut voters) = (PAUSE_MIN, Voters::default());
+    let mut backoff = Backoff::RESTART.up_to(PAUSE_MAX);
+    let mut voters = Voters::default();
     loop {
         let repaired = give_up.run_until_cancelled(round(shared, group, &log, &mut voters)).await;
         let Some(repaired) = repaired else { anyhow::bail!("the node is stopping, or the journal was deleted") };
@@ -44,9 +46,8 @@ pub async fn before_start(
                 on_wait(format!("damaged, and waiting for peers: {why}"));
             }
         }
-        let slept = give_up.run_until_cancelled(tokio::time::sleep(pause)).await;
+        let slept = give_up.run_until_cancelled(tokio::time::sleep(backoff.next_delay())).await;
         anyhow::ensure!(slept.is_some(), "the node is stopping, or the journal was deleted");
-        pause = (pause * 2).min(PAUSE_MAX);
     }
     let reopen = move || {
         let damaged = log.damaged.lock().take();
