@@ -20,12 +20,14 @@ use etcd_recovery::metrics::Metrics;
 use etcd_recovery::rehearsal::verify_repeatedly;
 use etcd_recovery::work::WorkDir;
 use etcd_replica::config::Source;
+use etcd_server::front::listen::ACCEPT_AGAIN;
 use etcd_server::front::passed;
-use journal_client::Cluster;
+use etcd_server::supervisor::restart::{Next, Supervised, keep_running};
+use journal_client::{Backoff, Cluster};
 use tokio::process::Command;
 use tokio::signal::unix::Signal;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use super::children::{Handle, Role, commands, wait_or_stop};
 use super::directory::Directory;
@@ -35,8 +37,7 @@ use super::ports::Ports;
 use super::settings::Settings;
 use super::switch::space;
 
-/// Bounds of the backoff between two starts. An archiver that ran for the upper bound counts as having started.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
+/// Longest pause between two starts. It is long, because a start may run a trial restore beside the clients.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// How long the archiver may take to stop before it is killed.
 const STOP_MAX: Duration = LAST_WRITE_MAX.saturating_add(Duration::from_secs(2));
@@ -60,7 +61,9 @@ impl Archiver {
     pub fn start(&self, endpoints: Vec<String>) -> io::Result<()> {
         if self.settings.archive.is_some() {
             let command = commands(&self.settings, Role::Archiver(endpoints))?;
-            self.handle.start(|stops| keep_running(command, self.ports.clone(), stops));
+            let ports = self.ports.clone();
+            let processes = |stops| ArchiverProcesses { command: Box::new(command), ports, stops };
+            self.handle.start(|stops| keep_running("archiver", Backoff::RESTART.up_to(PAUSE_MAX), processes(stops)));
         }
         Ok(())
     }
@@ -71,29 +74,31 @@ impl Archiver {
     }
 }
 
-async fn keep_running(
-    command: impl Fn() -> Command,
+/// The processes of the archiver, for the restart loop.
+struct ArchiverProcesses {
+    command: Box<dyn Fn() -> Command + Send + Sync>,
     ports: Arc<Ports>,
-    mut stops: mpsc::Receiver<()>,
-) -> anyhow::Result<()> {
-    let mut pause = PAUSE_MIN;
-    loop {
-        let began = Instant::now();
-        let Some(ended) = run_process(command(), &ports, &mut stops).await.transpose() else { return Ok(()) };
-        if began.elapsed() >= PAUSE_MAX {
-            pause = PAUSE_MIN;
-        }
-        let why = ended.map_or_else(|error| error.to_string(), |status| status.to_string());
-        tracing::error!(again_in_ms = pause.as_millis(), "the archiver is started again: {why}");
-        if timeout(pause, stops.recv()).await.is_ok() {
-            return Ok(());
-        }
-        pause = (pause * 2).min(PAUSE_MAX);
+    stops: mpsc::Receiver<()>,
+}
+
+impl Supervised for ArchiverProcesses {
+    type Error = anyhow::Error;
+
+    async fn run_process(&mut self) -> anyhow::Result<Next<String>> {
+        Ok(match run_archiver((self.command)(), &self.ports, &mut self.stops).await {
+            Ok(None) => Next::Stop,
+            Ok(Some(status)) => Next::After(status.to_string()),
+            Err(error) => Next::After(error.to_string()),
+        })
+    }
+
+    async fn pause(&mut self, pause: Duration) -> bool {
+        timeout(pause, self.stops.recv()).await.is_err()
     }
 }
 
 /// Returns `None` if the process was asked to stop.
-async fn run_process(
+async fn run_archiver(
     mut command: Command,
     ports: &Ports,
     stops: &mut mpsc::Receiver<()>,
@@ -159,8 +164,7 @@ async fn serve_metrics(scrapes: passed::Receiver, shown: Arc<Metrics>) {
     loop {
         match scrapes.next().await {
             Ok((stream, _)) => metrics::answer(stream, shown.page()),
-            // The process may be temporarily out of file descriptors.
-            Err(_) => sleep(PAUSE_MIN).await,
+            Err(_) => sleep(ACCEPT_AGAIN).await,
         }
     }
 }

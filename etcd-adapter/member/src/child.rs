@@ -9,7 +9,6 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::AsFd;
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use async_trait::async_trait;
@@ -17,6 +16,7 @@ use etcd_replica::apply::Fatal;
 use etcd_replica::config::request_bytes_max;
 use etcd_replica::env::{Env as AdapterEnv, KeepPeerUrls};
 use etcd_replica::process::store_space;
+use etcd_server::front::listen::ACCEPT_AGAIN;
 use etcd_server::front::passed;
 use etcd_server::program;
 use etcd_server::program::{USAGE, adapter_process};
@@ -39,8 +39,6 @@ use super::{archiver, metrics, switch};
 
 /// Admitted connections that may wait for the node.
 const WAITING_MAX: usize = 64;
-/// Delay after a failed receive, because the process may be temporarily out of file descriptors.
-const PAUSE: Duration = Duration::from_millis(50);
 /// Size of the node's segments in bytes, a quarter of `journal-server`'s. Each new journal and checkpoint first fills a
 /// preallocated segment with zeros, which takes time in the pause of a switch, and space on a small volume.
 const SEGMENT_BYTES: u64 = 16 << 20;
@@ -235,7 +233,7 @@ impl Net for PeerPort {
 async fn admit(queue: passed::Receiver, peers: Arc<Peers>, admitted: mpsc::Sender<Accepted>) {
     loop {
         let Ok((stream, tag)) = queue.next().await else {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(ACCEPT_AGAIN).await;
             continue;
         };
         if tag == METRICS {

@@ -12,10 +12,12 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use etcd_replica::config::{self, Config, OwnNode, Source};
-use etcd_server::supervisor::{self, AdapterExited, Launch, MemberHooks, MemberLaunch};
+use etcd_server::supervisor::restart::{Next, Supervised, keep_running};
+use etcd_server::supervisor::{self, Launch, MemberHooks, MemberLaunch, SupervisorError};
+use journal_client::Backoff;
 use journal_server::process::fatal::ExitReason;
 use parking_lot::Mutex;
-use proto::{NodeId, Trouble};
+use proto::NodeId;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 use tokio::process::{Child, Command};
@@ -35,9 +37,6 @@ pub const STOP: Signal = Signal::USR1;
 
 /// How long the node may take to stop before it is killed. This is longer than the node's own limit.
 const STOP_MAX: Duration = Duration::from_secs(12);
-/// Bounds of the backoff between two starts of the node. A node that ran for the upper bound counts as having started.
-const PAUSE_MIN: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// Starts in a row at which the node may refuse its settings or its directory before the member exits. One refusal is
 /// not enough, because the node of a killed supervisor may hold the directory's lock for a moment.
 const REFUSALS_MAX: u32 = 4;
@@ -173,7 +172,9 @@ impl Node {
         let command = commands(&self.settings, Role::Node(plan.clone()))?;
         // Connections wait for the node from now on.
         self.ports.node_runs.send_replace(true);
-        self.handle.start(|stops| keep_node(command, self.ports.clone(), stops));
+        let ports = self.ports.clone();
+        let processes = |stops| NodeProcesses { command: Box::new(command), ports, stops, refusals: 0 };
+        self.handle.start(|stops| keep_running("node", Backoff::RESTART, processes(stops)));
         Ok(())
     }
 
@@ -188,31 +189,37 @@ impl Node {
     }
 }
 
-async fn keep_node(
-    command: impl Fn() -> Command,
+/// The processes of the node, for the restart loop.
+struct NodeProcesses {
+    command: Box<dyn Fn() -> Command + Send + Sync>,
     ports: Arc<Ports>,
-    mut stops: mpsc::Receiver<()>,
-) -> anyhow::Result<()> {
-    let (mut pause, mut refusals) = (PAUSE_MIN, 0);
-    loop {
+    stops: mpsc::Receiver<()>,
+    /// Processes in a row that have refused their settings or their directory.
+    refusals: u32,
+}
+
+impl Supervised for NodeProcesses {
+    type Error = anyhow::Error;
+
+    async fn run_process(&mut self) -> anyhow::Result<Next<String>> {
         let began = Instant::now();
-        ports.node_runs.send_replace(true);
-        let ended = run_node(command(), &ports, &mut stops).await;
-        ports.node_runs.send_replace(false);
-        let Some(ended) = ended.transpose() else { return Ok(()) };
-        if began.elapsed() >= PAUSE_MAX {
-            (pause, refusals) = (PAUSE_MIN, 0);
+        self.ports.node_runs.send_replace(true);
+        let ended = run_node((self.command)(), &self.ports, &mut self.stops).await;
+        self.ports.node_runs.send_replace(false);
+        let Some(ended) = ended.transpose() else { return Ok(Next::Stop) };
+        if began.elapsed() >= Backoff::RESTART.longest() {
+            self.refusals = 0;
         }
         let code = ended.as_ref().ok().and_then(ExitStatus::code);
         let is_refusal = [ExitReason::Config, ExitReason::DataDir].iter().any(|exit| code == Some(*exit as i32));
         let why = ended.map_or_else(|error| error.to_string(), |status| status.to_string());
-        refusals = if is_refusal { refusals + 1 } else { 0 };
-        anyhow::ensure!(refusals < REFUSALS_MAX, "the node cannot start ({why}): see its error above");
-        tracing::error!(trouble = %Trouble::RESTARTS, again_in_ms = pause.as_millis(), "the node is started again: {why}");
-        if timeout(pause, stops.recv()).await.is_ok() {
-            return Ok(());
-        }
-        pause = (pause * 2).min(PAUSE_MAX);
+        self.refusals = if is_refusal { self.refusals + 1 } else { 0 };
+        anyhow::ensure!(self.refusals < REFUSALS_MAX, "the node cannot start ({why}): see its error above");
+        Ok(Next::After(why))
+    }
+
+    async fn pause(&mut self, pause: Duration) -> bool {
+        timeout(pause, self.stops.recv()).await.is_err()
     }
 }
 
@@ -246,8 +253,8 @@ pub async fn wait_or_stop(
     if timeout(stop_max, process.wait()).await.is_err() {
         tracing::warn!("the {name} does not end within {stop_max:?}, and is killed");
         let _ = process.start_kill();
-        // Do not wait for the process, because one that hangs in the kernel may never end.
-        sleep(PAUSE_MIN).await;
+        // Wait only briefly, because a process that hangs in the kernel may never end.
+        sleep(Duration::from_millis(100)).await;
     }
     Ok(None)
 }
@@ -288,9 +295,12 @@ impl Adapter {
         self.handle.start(|stops| async move {
             let ended = supervisor::run_in_member(config, launch, listeners, stops, hooks).await;
             let has_served = ports.adapter_serves.send_replace(false);
-            let exited = ended.as_ref().err().and_then(|error| error.downcast_ref::<AdapterExited>());
+            let is_removed = match &ended {
+                Err(SupervisorError::AdapterExited(status)) => status.code() == Some(supervisor::REMOVED.into()),
+                Err(SupervisorError::Failed(_)) | Ok(()) => false,
+            };
             // As in etcd, a member that is removed while it runs exits with 0, so that systemd leaves it stopped.
-            if has_served && exited.is_some_and(|exited| exited.0.code() == Some(supervisor::REMOVED.into())) {
+            if has_served && is_removed {
                 stop_member.cancel();
                 return Ok(());
             }

@@ -16,7 +16,7 @@ use std::time::Duration;
 use etcd_replica::config::Url;
 use etcd_replica::failover::tunnel::GREETING;
 use etcd_server::front::connection::{Stream, TLS_FIRST_BYTE};
-use etcd_server::front::listen::{ClientListener, Role, connections_max};
+use etcd_server::front::listen::{ACCEPT_AGAIN, ClientListener, Role, connections_max};
 use etcd_server::front::passed;
 use journal_client::Backoff;
 use journal_client::tls::Handshakes;
@@ -164,7 +164,7 @@ async fn close_unserved(queue: passed::Receiver, mut node_runs: watch::Receiver<
         tokio::select! {
             biased;
             changed = node_runs.changed() => if changed.is_err() { return },
-            next = queue.next(), if !runs => if next.is_err() { sleep(PEEK_AGAIN).await },
+            next = queue.next(), if !runs => if next.is_err() { sleep(ACCEPT_AGAIN).await },
         }
     }
 }

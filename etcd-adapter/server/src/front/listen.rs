@@ -35,7 +35,7 @@ use super::passed;
 /// Accepted connections that may wait for each serving thread.
 const ASSIGNED_MAX: usize = 1024;
 /// Delay after a failed accept, because the process may be temporarily out of file descriptors.
-const PAUSE: Duration = Duration::from_millis(50);
+pub const ACCEPT_AGAIN: Duration = Duration::from_millis(50);
 /// TCP keepalive: the kernel probes a client after this much silence, and repeats the probe at the same interval. A
 /// client whose host died is detected within minutes.
 const TCP_KEEPALIVE_EVERY: Duration = Duration::from_secs(30);
@@ -231,7 +231,7 @@ impl ClientListener {
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => std::future::pending().await,
                 Err(error) => {
                     tracing::warn!("cannot accept on {}: {error}", self.url.text);
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(ACCEPT_AGAIN).await;
                 }
             }
         }
@@ -348,7 +348,7 @@ impl Threads {
             return;
         }
         let joined = tokio::task::spawn_blocking(move || handles.into_iter().for_each(|thread| drop(thread.join())));
-        let _ = tokio::time::timeout(grace + PAUSE, joined).await;
+        let _ = tokio::time::timeout(grace + ACCEPT_AGAIN, joined).await;
     }
 
     /// Waits until clients may have another connection.
@@ -374,7 +374,7 @@ impl Threads {
         // Backpressure: while all queues are full, further clients wait in the socket's backlog.
         while let Err(TrySendError::Full(refused)) = least_busy(&self.queues, turn).try_send(assigned) {
             assigned = refused;
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(ACCEPT_AGAIN).await;
         }
     }
 }

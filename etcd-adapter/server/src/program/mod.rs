@@ -11,7 +11,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use crate::adapter::is_for_good;
-use crate::supervisor::{self, Launch};
+use crate::supervisor::{self, Launch, SupervisorError};
 use clap::ArgMatches;
 use etcd_replica::config::{Config, Source, VERSION};
 use journal_service::command_line::RELEASE;
@@ -45,22 +45,20 @@ pub fn main(matches: &ArgMatches, args: Vec<OsString>, is_child: bool) -> ExitCo
         eprintln!("etcd-adapter: {} holds a cluster: drop --ephemeral or ETCD_EPHEMERAL", member.display());
         return ExitCode::from(USAGE);
     }
-    run(
-        if is_child { "etcd-adapter (adapter process)" } else { "etcd-adapter" },
-        config.log.clone(),
-        is_child,
-        async {
-            match config.source {
-                _ if is_child => adapter_process::run(config, Default::default()).await,
-                Source::Ephemeral => alone::run(config).await,
-                Source::Cluster(_) => {
-                    let launch = Launch::again(args, &config)?;
-                    supervisor::run(config, launch).await
-                }
-            }
-        },
-        code_of,
-    )
+    let log = config.log.clone();
+    if is_child {
+        let adapter = adapter_process::run(config, Default::default());
+        return run("etcd-adapter (adapter process)", log, true, adapter, code_of);
+    }
+    match config.source {
+        Source::Ephemeral => run("etcd-adapter", log, false, alone::run(config), code_of),
+        Source::Cluster(_) => run("etcd-adapter", log, false, supervise(config, args), code_of_supervisor),
+    }
+}
+
+async fn supervise(config: Config, args: Vec<OsString>) -> Result<(), SupervisorError> {
+    let launch = Launch::again(args, &config).map_err(anyhow::Error::from)?;
+    supervisor::run(config, launch).await
 }
 
 /// Prints the same lines as `etcd --version`, because scripts parse them.
@@ -77,12 +75,12 @@ pub fn print_version() {
 }
 
 /// Starts logging and a runtime, and runs `role` on this thread. `code_of` logs an error, and chooses the exit code.
-pub fn run(
+pub fn run<E>(
     process: &str,
     log: Log,
     is_child: bool,
-    role: impl Future<Output = anyhow::Result<()>>,
-    code_of: fn(&anyhow::Error) -> ExitCode,
+    role: impl Future<Output = Result<(), E>>,
+    code_of: fn(&E) -> ExitCode,
 ) -> ExitCode {
     if let Err(error) = log.begin(process) {
         eprintln!("etcd-adapter: {error}");
@@ -113,12 +111,20 @@ pub fn run(
     code
 }
 
-pub fn code_of(error: &anyhow::Error) -> ExitCode {
-    // This process is the supervisor, and its adapter process has exited. Pass on the exit code without logging,
-    // because the adapter process has already logged the reason.
-    if let Some(supervisor::AdapterExited(status)) = error.downcast_ref() {
-        return status.code().and_then(|code| u8::try_from(code).ok()).map_or(ExitCode::FAILURE, ExitCode::from);
+fn code_of_supervisor(error: &SupervisorError) -> ExitCode {
+    match error {
+        // Pass on the exit code without logging, because the adapter process has already logged the reason.
+        SupervisorError::AdapterExited(status) => {
+            status.code().and_then(|code| u8::try_from(code).ok()).map_or(ExitCode::FAILURE, ExitCode::from)
+        }
+        SupervisorError::Failed(error) => {
+            tracing::error!("the adapter exits with an error: {error:#}");
+            ExitCode::FAILURE
+        }
     }
+}
+
+pub fn code_of(error: &anyhow::Error) -> ExitCode {
     tracing::error!("the adapter exits with an error: {error:#}");
     if is_for_good(error) { ExitCode::from(supervisor::FOR_GOOD) } else { ExitCode::FAILURE }
 }

@@ -18,6 +18,7 @@ mod link;
 pub(crate) mod peers;
 mod policy;
 pub(crate) mod process;
+pub mod restart;
 
 use std::io;
 use std::pin::pin;
@@ -25,11 +26,12 @@ use std::process::ExitStatus;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use etcd_replica::config::Config;
 use etcd_replica::failover::served;
 use etcd_replica::failover::supervisor_stats::SupervisorStats;
 use futures::future::join;
+use journal_client::Backoff;
 use proto::{Position, Trouble};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{mpsc, watch};
@@ -46,6 +48,7 @@ use crate::supervisor::peers::StandbyAdapters;
 use crate::supervisor::process::AdapterProcess;
 use journal_service::service_manager::{STARTING_EVERY, ServiceManager};
 use policy::{Restarts, Step, SupervisionPolicy};
+use restart::{Next, Supervised, keep_running};
 
 /// Time between two checks of a silent adapter process, and between two messages with the supervisor's statistics.
 const CHECK_EVERY: Duration = Duration::from_millis(500);
@@ -64,16 +67,22 @@ pub const FOR_GOOD: u8 = 3;
 /// Like [`FOR_GOOD`], for the adapter of a removed member of the program `etcd`.
 pub const REMOVED: u8 = 4;
 
-/// The supervisor exits because its adapter process has exited. The adapter process has logged the reason.
+/// Why an adapter process is gone, or why the supervisor exits.
 #[derive(Debug, thiserror::Error)]
-#[error("the adapter ended ({0})")]
-pub struct AdapterExited(pub ExitStatus);
+pub enum SupervisorError {
+    /// The adapter process has exited, and has logged the reason.
+    #[error("the adapter ended ({0})")]
+    AdapterExited(ExitStatus),
+    #[error(transparent)]
+    Failed(#[from] anyhow::Error),
+}
 
 /// Runs adapter processes until a signal stops the supervisor, or until a restart would be useless.
-pub async fn run(config: Config, launch: Launch) -> anyhow::Result<()> {
+pub async fn run(config: Config, launch: Launch) -> Result<(), SupervisorError> {
     let listeners: Vec<_> = ClientListener::open_all(&config.listen_client).await?.into_iter().map(Arc::new).collect();
     self_signed::ensure(&config)?;
-    run_on(config, launch, listeners, Signals::new()?, None).await
+    let signals = Signals::new().context("cannot handle signals")?;
+    run_on(config, launch, listeners, signals, None).await
 }
 
 /// What a member of the program `etcd` exchanges with the supervisor of its adapter.
@@ -96,7 +105,7 @@ pub async fn run_in_member(
     listeners: Vec<Arc<ClientListener>>,
     stops: mpsc::Receiver<()>,
     hooks: MemberHooks,
-) -> anyhow::Result<()> {
+) -> Result<(), SupervisorError> {
     run_on(config, launch, listeners, Signals::OfMember(stops), Some(hooks)).await
 }
 
@@ -106,8 +115,8 @@ async fn run_on(
     listeners: Vec<Arc<ClientListener>>,
     signals: Signals,
     member: Option<MemberHooks>,
-) -> anyhow::Result<()> {
-    let standby_adapters = Arc::new(StandbyAdapters::new(&config)?);
+) -> Result<(), SupervisorError> {
+    let standby_adapters = Arc::new(StandbyAdapters::new(&config).map_err(anyhow::Error::from)?);
     let _probing = standby_adapters.start_probing();
     let restarts = Restarts::new(reached(&config));
     let for_clients = listeners.iter().filter(|listener| listener.role == Role::Clients).cloned().collect();
@@ -125,7 +134,8 @@ async fn run_on(
         inside: None,
         member,
     };
-    supervisor.run(signals).await
+    let policy = SupervisionPolicy::begin(Instant::now());
+    keep_running("adapter", Backoff::RESTART, AdapterProcesses { supervisor, policy, signals }).await
 }
 
 enum Signals {
@@ -196,59 +206,72 @@ fn reached(config: &Config) -> Position {
     served::read(&config.data_dir).map_or(Position::NONE, |(_, position)| position)
 }
 
-/// The supervisor's next action after an adapter process has exited.
-enum Next {
-    Stop,
-    /// Restart at once, because the end was planned.
-    AtOnce,
-    /// Restart after a pause, because the process ended by itself, was killed, or could not be started.
-    After(anyhow::Error),
+/// The adapter processes of one supervisor, for the restart loop.
+struct AdapterProcesses {
+    supervisor: Supervisor,
+    policy: SupervisionPolicy,
+    signals: Signals,
 }
 
-impl Supervisor {
-    async fn run(mut self, mut signals: Signals) -> anyhow::Result<()> {
-        let mut policy = SupervisionPolicy::begin(Instant::now());
-        loop {
-            self.forward();
-            let began = Instant::now();
-            policy = policy.next(began);
-            self.children += 1;
-            let next = match AdapterProcess::start(&self.launch, &self.listeners) {
-                Ok(mut child) => self.supervise(&mut child, &mut policy, &mut signals).await?,
-                Err(error) => Next::After(anyhow::Error::new(error).context("it cannot be started")),
-            };
-            let why = match next {
-                Next::Stop => return Ok(()),
-                Next::AtOnce => continue,
-                Next::After(why) => why,
-            };
-            let code = why.downcast_ref().map_or(Some(0), |AdapterExited(status)| status.code());
-            // Give up if the exit code forbids a restart. While no adapter process has been ready yet, also give up
-            // after any other exit code or a failed start, because an operator has to correct the logged problem first.
-            // A process that was killed by a signal has no exit code, and is restarted.
-            if code == Some(FOR_GOOD.into()) || code == Some(REMOVED.into()) || (code.is_some() && !self.was_ready) {
-                return Err(why);
-            }
-            let reached = reached(&self.config);
-            let pause = self.restarts.died(reached, began.elapsed());
-            let (at_one_place, again_in_ms) = (self.restarts.at_one_place, pause.as_millis());
-            if at_one_place > 1 {
-                tracing::error!(
-                    trouble = %Trouble::ENDS_AT_ONE_POSITION,
-                    %reached,
-                    at_one_place,
-                    "the adapter exits repeatedly at the same position of the journal"
-                );
-            }
-            tracing::error!(trouble = %Trouble::RESTARTS, again_in_ms, "the adapter is started again: {why:#}");
-            self.forward();
-            if !self.pause(pause, &mut signals).await {
-                self.stop(None, &mut signals).await;
-                return Ok(());
-            }
+impl Supervised for AdapterProcesses {
+    type Error = SupervisorError;
+
+    async fn run_process(&mut self) -> Result<Next<String>, SupervisorError> {
+        let AdapterProcesses { supervisor, policy, signals } = self;
+        supervisor.forward();
+        *policy = policy.next(Instant::now());
+        supervisor.children += 1;
+        let next = match AdapterProcess::start(&supervisor.launch, &supervisor.listeners) {
+            Ok(mut child) => supervisor.supervise(&mut child, policy, signals).await?,
+            Err(error) => Next::After(anyhow::Error::new(error).context("it cannot be started").into()),
+        };
+        match next {
+            Next::Stop => Ok(Next::Stop),
+            Next::AtOnce => Ok(Next::AtOnce),
+            Next::After(why) if may_restart(&why, supervisor.was_ready) => Ok(Next::After(format!("{why:#}"))),
+            Next::After(why) => Err(why),
         }
     }
 
+    fn next_pause(&mut self, backoff: &mut Backoff, lived: Duration) -> Duration {
+        let reached = reached(&self.supervisor.config);
+        let pause = self.supervisor.restarts.died(backoff, reached, lived);
+        let at_one_place = self.supervisor.restarts.at_one_place;
+        if at_one_place > 1 {
+            tracing::error!(
+                trouble = %Trouble::ENDS_AT_ONE_POSITION,
+                %reached,
+                at_one_place,
+                "the adapter exits repeatedly at the same position of the journal"
+            );
+        }
+        pause
+    }
+
+    async fn pause(&mut self, pause: Duration) -> bool {
+        self.supervisor.forward();
+        let goes_on = self.supervisor.pause(pause, &mut self.signals).await;
+        if !goes_on {
+            self.supervisor.stop(None, &mut self.signals).await;
+        }
+        goes_on
+    }
+}
+
+/// Whether the adapter process is started again. While no process has been ready yet, an exit code or a failed start
+/// ends the supervisor, because an operator has to correct the logged problem first.
+fn may_restart(why: &SupervisorError, was_ready: bool) -> bool {
+    match why {
+        SupervisorError::AdapterExited(status) => match status.code() {
+            Some(code) => was_ready && code != i32::from(FOR_GOOD) && code != i32::from(REMOVED),
+            // A signal has killed the process.
+            None => true,
+        },
+        SupervisorError::Failed(_) => was_ready,
+    }
+}
+
+impl Supervisor {
     /// Waits before the next start. A signal for a planned restart ends the pause, because the operator may have fixed
     /// the cause of the last exit. Returns false if the supervisor must stop.
     async fn pause(&mut self, pause: Duration, signals: &mut Signals) -> bool {
@@ -275,7 +298,7 @@ impl Supervisor {
         child: &mut AdapterProcess,
         policy: &mut SupervisionPolicy,
         signals: &mut Signals,
-    ) -> anyhow::Result<Next> {
+    ) -> anyhow::Result<Next<SupervisorError>> {
         let (mut silence, mut stats) = (interval(CHECK_EVERY), interval(CHECK_EVERY));
         silence.set_missed_tick_behavior(MissedTickBehavior::Delay);
         stats.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -320,7 +343,7 @@ impl Supervisor {
                     Err(_) => {
                         self.forward();
                         let Some(status) = self.wait(child, signals).await? else { return Ok(Next::Stop) };
-                        return Ok(Next::After(AdapterExited(status).into()));
+                        return Ok(Next::After(SupervisorError::AdapterExited(status)));
                     }
                 },
                 _ = silence.tick() => {
@@ -357,7 +380,7 @@ impl Supervisor {
                 self.forward();
                 return Ok(match self.wait(child, signals).await? {
                     None => Next::Stop,
-                    Some(status) if is_killed => Next::After(AdapterExited(status).into()),
+                    Some(status) if is_killed => Next::After(SupervisorError::AdapterExited(status)),
                     Some(_) => Next::AtOnce,
                 });
             }
@@ -510,10 +533,27 @@ impl Supervisor {
 #[cfg(test)]
 mod tests {
     use std::ffi::OsString;
+    use std::os::unix::process::ExitStatusExt;
 
     use rustix::process::{Signal as SentSignal, getpid, kill_process};
 
     use super::*;
+
+    #[test]
+    fn the_exit_status_decides_whether_the_adapter_restarts() {
+        let exited = |code: u8| SupervisorError::AdapterExited(ExitStatus::from_raw(i32::from(code) << 8));
+        let killed = SupervisorError::AdapterExited(ExitStatus::from_raw(SentSignal::KILL.as_raw()));
+        let not_started = SupervisorError::Failed(anyhow::anyhow!("no such file"));
+        for (why, before_ready, after_ready) in [
+            (killed, true, true),
+            (exited(1), false, true),
+            (not_started, false, true),
+            (exited(FOR_GOOD), false, false),
+            (exited(REMOVED), false, false),
+        ] {
+            assert_eq!([may_restart(&why, false), may_restart(&why, true)], [before_ready, after_ready], "{why}");
+        }
+    }
 
     /// The pause before a restart may take five minutes. An operator who has installed another program or corrected the
     /// configuration file should not have to wait that long.

@@ -19,6 +19,7 @@
 use std::time::Duration;
 
 use etcd_replica::process::drain::SPREAD;
+use journal_client::Backoff;
 use proto::Position;
 use tokio::time::Instant;
 
@@ -111,7 +112,7 @@ impl SupervisionPolicy {
     }
 
     /// The policy for the next adapter process.
-    pub fn next(self, now: Instant) -> SupervisionPolicy {
+    pub fn next(&self, now: Instant) -> SupervisionPolicy {
         SupervisionPolicy { killed_frozen: self.killed_frozen, ..SupervisionPolicy::begin(now) }
     }
 
@@ -208,9 +209,6 @@ impl SupervisionPolicy {
     }
 }
 
-/// Initial pause of the restart backoff.
-const PAUSE_MIN: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// Longest pause between restarts when processes keep exiting at the same position of the journal. It is long because
 /// each restart costs the journal a replay, and an operator has to investigate anyway.
 const PAUSE_AT_ONE_PLACE_MAX: Duration = Duration::from_secs(300);
@@ -218,9 +216,8 @@ const PAUSE_AT_ONE_PLACE_MAX: Duration = Duration::from_secs(300);
 /// then probably died of a different cause.
 const LIVED_LONG: Duration = Duration::from_secs(60);
 
-/// The backoff between restarts.
+/// Counts the restarts, and adjusts their backoff.
 pub struct Restarts {
-    pause: Duration,
     /// The highest served position of any process of this adapter.
     reached: Position,
     /// Number of consecutive processes that ended at that position.
@@ -231,23 +228,22 @@ pub struct Restarts {
 
 impl Restarts {
     pub fn new(reached: Position) -> Restarts {
-        Restarts { pause: PAUSE_MIN, reached, at_one_place: 0, unplanned: 0 }
+        Restarts { reached, at_one_place: 0, unplanned: 0 }
     }
 
     /// Records that a process ended by itself or was killed. Returns how long to wait before the next start.
-    pub fn died(&mut self, reached: Position, lived: Duration) -> Duration {
+    pub fn died(&mut self, backoff: &mut Backoff, reached: Position, lived: Duration) -> Duration {
         if reached > self.reached {
             (self.reached, self.at_one_place) = (reached, 0);
             if lived > LIVED_LONG {
-                self.pause = PAUSE_MIN;
+                backoff.reset();
             }
         }
         self.at_one_place += 1;
         self.unplanned += 1;
-        let most = if self.at_one_place > 1 { PAUSE_AT_ONE_PLACE_MAX } else { PAUSE_MAX };
-        let pause = self.pause.min(most);
-        self.pause = (pause * 2).min(most);
-        pause
+        let longest = if self.at_one_place > 1 { PAUSE_AT_ONE_PLACE_MAX } else { Backoff::RESTART.longest() };
+        *backoff = backoff.up_to(longest);
+        backoff.next_delay()
     }
 }
 
@@ -488,19 +484,23 @@ mod tests {
     #[test]
     fn repeated_crashes_at_one_position_are_backed_off() {
         let mut restarts = Restarts::new(Position(5));
-        let pauses = [9, 9, 9, 9].map(|reached| restarts.died(Position(reached), Duration::from_secs(90)));
-        assert!(pauses.is_sorted() && pauses[3] == 8 * PAUSE_MIN, "{pauses:?}");
+        let mut backoff = Backoff::RESTART;
+        let pauses =
+            [9, 9, 9, 9].map(|reached| restarts.died(&mut backoff, Position(reached), Duration::from_secs(90)));
+        assert!(pauses.is_sorted() && pauses[3] == Duration::from_millis(800), "{pauses:?}");
         assert_eq!(restarts.at_one_place, 4);
-        let longest = (0..20).map(|_| restarts.died(Position(9), Duration::ZERO)).max();
+        let longest = (0..20).map(|_| restarts.died(&mut backoff, Position(9), Duration::ZERO)).max();
         assert_eq!(longest, Some(PAUSE_AT_ONE_PLACE_MAX));
-        assert_eq!((restarts.died(Position(10), Duration::from_secs(90)), restarts.at_one_place), (PAUSE_MIN, 1));
+        assert_eq!(restarts.died(&mut backoff, Position(10), Duration::from_secs(90)), Duration::from_millis(100));
+        assert_eq!(restarts.at_one_place, 1);
     }
 
     #[test]
     fn progress_ends_the_long_backoff() {
         let mut restarts = Restarts::new(Position(5));
-        let longest = (0..20).map(|_| restarts.died(Position(5), Duration::ZERO)).max();
+        let mut backoff = Backoff::RESTART;
+        let longest = (0..20).map(|_| restarts.died(&mut backoff, Position(5), Duration::ZERO)).max();
         assert_eq!(longest, Some(PAUSE_AT_ONE_PLACE_MAX));
-        assert_eq!(restarts.died(Position(6), Duration::ZERO), PAUSE_MAX);
+        assert_eq!(restarts.died(&mut backoff, Position(6), Duration::ZERO), Backoff::RESTART.longest());
     }
 }
