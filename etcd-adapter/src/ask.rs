@@ -7,17 +7,16 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, bail, ensure};
+use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use clap::Args;
+use etcd_server::client;
 use futures::future::join_all;
 use http::header::{AUTHORIZATION, HOST};
 use http::{Method, Request, StatusCode};
-use http_body_util::{BodyExt, Empty, Limited};
-use hyper_util::rt::TokioIo;
 use journal_client::Tls;
 use journal_client::tls::{Identity, Role};
-use tokio::io::{AsyncRead, AsyncWrite};
+use journal_client::transport::Io;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
@@ -110,22 +109,19 @@ pub async fn each<T>(
 }
 
 async fn exchange(
-    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    stream: impl Io,
     method: Method,
     host: &str,
     path: &str,
     token: Option<&str>,
 ) -> anyhow::Result<String> {
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-    tokio::spawn(connection);
-    let mut request = Request::builder().method(method).uri(path).header(HOST, host).body(Empty::<Bytes>::new())?;
+    let mut request = Request::builder().method(method).uri(path).header(HOST, host).body(Bytes::new())?;
     if let Some(token) = token {
         request.headers_mut().insert(AUTHORIZATION, token.parse()?);
     }
-    let (head, body) = sender.send_request(request).await.context("no adapter answers there")?.into_parts();
-    let body = Limited::new(body, PAGE_BYTES_MAX).collect().await.map_err(|error| anyhow!(error))?;
-    let page = String::from_utf8_lossy(&body.to_bytes()).into_owned();
-    match head.status {
+    let response = client::send(stream, request, PAGE_BYTES_MAX).await.context("no adapter answers there")?;
+    let page = String::from_utf8_lossy(response.body()).into_owned();
+    match response.status() {
         StatusCode::OK => Ok(page),
         StatusCode::FORBIDDEN => bail!("{}", page.trim_end()),
         status => {

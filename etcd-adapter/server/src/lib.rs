@@ -2,7 +2,7 @@
 //! may not know how entries are applied or stored, how a journal is recovered, or that it can be part of a member.
 //!
 //! [`api`] implements etcd's services, and [`gateway`] serves them as JSON. [`front`] owns the sockets, HTTP/1.1 and
-//! the health and metrics pages. [`adapter`] starts and stops these parts in order.
+//! the health and metrics pages. [`adapter`] starts and stops these parts in order. [`client`] reads such pages.
 //!
 //! The process that an operator starts is a [`supervisor`]. It owns the sockets, runs the adapter as its child, and
 //! fails clients over to another machine's adapter while the local adapter cannot serve them. [`program`] has the main
@@ -12,6 +12,7 @@
 
 pub mod adapter;
 pub mod api;
+pub mod client;
 pub mod front;
 pub mod gateway;
 pub mod program;

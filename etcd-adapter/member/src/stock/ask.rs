@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
+use etcd_server::client;
 use http::{Request, Response, header};
-use http_body_util::{BodyExt, Full, Limited};
-use hyper_util::rt::TokioIo;
 use journal_client::transport::Io;
 use serde::{Deserialize, Serialize};
 
@@ -124,13 +123,6 @@ pub fn body_of(page: Response<Bytes>) -> anyhow::Result<Bytes> {
 
 /// Sends one GET request over this connection. The caller sets the time limit.
 pub async fn get(connection: impl Io, path: &str, body: &'static str) -> anyhow::Result<Response<Bytes>> {
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(connection)).await?;
-    let request = Request::get(path).header(header::HOST, "localhost").body(Full::new(Bytes::from(body)))?;
-    // The connection ends when `sender` is dropped.
-    let answer = async move {
-        let (head, body) = sender.send_request(request).await?.into_parts();
-        let body = Limited::new(body, PAGE_BYTES_MAX).collect().await.map_err(anyhow::Error::from_boxed)?;
-        anyhow::Ok(Response::from_parts(head, body.to_bytes()))
-    };
-    tokio::join!(answer, connection).0
+    let request = Request::get(path).header(header::HOST, "localhost").body(Bytes::from(body))?;
+    client::send(connection, request, PAGE_BYTES_MAX).await
 }
