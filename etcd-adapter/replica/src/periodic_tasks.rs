@@ -16,22 +16,9 @@ use crate::env::Drive;
 use crate::lease_clock::{self, LEADER_ENTRY_EVERY};
 use etcd_state::command::{AlarmAction, AlarmKind, Command};
 
-/// Time between two attempts to take over the leadership from a silent adapter.
-const LEAD_AGAIN: Duration = Duration::from_secs(1);
-/// Time between two trims of an ephemeral journal.
-const TRIM_TICK: Duration = Duration::from_secs(1);
-/// Time between two checks whether an automatic compaction is due.
-const COMPACTION_TICK: Duration = Duration::from_secs(1);
-/// Time between two checks whether the feature level can be raised.
-const LEVEL_TICK: Duration = Duration::from_secs(1);
-/// Time between two checks whether the NOSPACE alarm can be disarmed.
-const DISARM_TICK: Duration = Duration::from_secs(1);
-/// Time between two comparisons of the data's size with a member's quota.
-const QUOTA_TICK: Duration = Duration::from_secs(1);
-/// Time between two checks whether the journal answers.
-const JOURNAL_TICK: Duration = Duration::from_secs(1);
-/// Time between two measurements of the store's free disk space.
-const STORE_SPACE_TICK: Duration = Duration::from_secs(1);
+/// Time between two rounds of a periodic task, and between two attempts to take over the leadership from a silent
+/// adapter.
+const TICK: Duration = Duration::from_secs(1);
 /// Measurements for which a store on a shared disk must lack both space and a standby adapter before it raises the
 /// NOSPACE alarm. The supervisor needs some seconds to find a standby adapter after a start or an election.
 const STANDBY_CHECKS: u32 = 10;
@@ -57,7 +44,7 @@ pub async fn run_lease_clock(replica: Arc<Replica>) {
         {
             tracing::info!(term, "the leading adapter is silent, taking over the leadership");
             replica.proposer.submit(Command::MoveLeader { target, term });
-            may_lead_from = now + LEAD_AGAIN;
+            may_lead_from = now + TICK;
         }
         // Send a status report if the lease clock needs an entry. An idle leader also sends one, because the other
         // adapters would take over the leadership if it stayed silent.
@@ -72,7 +59,7 @@ pub async fn run_lease_clock(replica: Arc<Replica>) {
 /// will read the applied entries again.
 pub async fn trim_applied(replica: Arc<Replica>, journal: Arc<dyn Journal>) {
     loop {
-        tokio::time::sleep(TRIM_TICK).await;
+        tokio::time::sleep(TICK).await;
         let _ = journal.trim(replica.view.applied()).await;
     }
 }
@@ -84,7 +71,7 @@ pub async fn auto_compact(replica: Arc<Replica>) {
     }
     let mut schedule = Schedule::new(replica.config.compaction, Instant::now());
     loop {
-        tokio::time::sleep(COMPACTION_TICK).await;
+        tokio::time::sleep(TICK).await;
         let Some(revision) = schedule.due(Instant::now(), replica.view.revision()) else { continue };
         if replica.leads() && revision > replica.view.compact_revision().max(0) {
             tracing::info!(revision, "starting an automatic compaction");
@@ -98,7 +85,7 @@ pub async fn auto_compact(replica: Arc<Replica>) {
 pub async fn raise_level(replica: Arc<Replica>) {
     let mut support = Support::default();
     loop {
-        tokio::time::sleep(LEVEL_TICK).await;
+        tokio::time::sleep(TICK).await;
         let (in_force, common) = replica.view.with_state(|state| (state.level(), state.common_level()));
         // Without the journal, the state does not show which members are down.
         let due = support.check(common.filter(|_| replica.has_leader()), Instant::now(), replica.config.level_wait);
@@ -115,7 +102,7 @@ pub async fn watch_quota(replica: Arc<Replica>) {
     let (Some(_), Some(quota)) = (replica.config.node, replica.config.limits.quota_bytes) else { return };
     let mut before = replica.view.logical_bytes();
     loop {
-        tokio::time::sleep(QUOTA_TICK).await;
+        tokio::time::sleep(TICK).await;
         let bytes = replica.view.logical_bytes();
         // Only growth counts, so that a disarmed alarm stays off until the next write.
         let has_grown = std::mem::replace(&mut before, bytes) < bytes;
@@ -133,7 +120,7 @@ pub async fn auto_disarm(replica: Arc<Replica>) {
     }
     let quota = replica.config.limits.quota_bytes.unwrap_or(u64::MAX);
     loop {
-        tokio::time::sleep(DISARM_TICK).await;
+        tokio::time::sleep(TICK).await;
         // Disarm only if the data takes at most 90% of the quota and the disk has its reserve of free space, so that
         // the next write does not raise the alarm again. With partitions no quota raises the alarm.
         let is_near_quota = replica.partitions.in_force().is_none() && replica.view.logical_bytes() > quota / 10 * 9;
@@ -161,7 +148,7 @@ pub async fn auto_disarm(replica: Arc<Replica>) {
 pub async fn watch_journal(replica: Arc<Replica>) {
     let (mut answered, mut lost) = (false, false);
     loop {
-        tokio::time::sleep(JOURNAL_TICK).await;
+        tokio::time::sleep(TICK).await;
         let answers = replica.has_leader();
         if answered && !answers {
             tracing::error!(
@@ -180,7 +167,7 @@ pub async fn watch_journal(replica: Arc<Replica>) {
 pub async fn flush_without_journal(replica: Arc<Replica>, drive: Drive) {
     let mut flushed = None;
     loop {
-        tokio::time::sleep(JOURNAL_TICK / 2).await;
+        tokio::time::sleep(TICK / 2).await;
         let applied = Some(replica.view.applied());
         if replica.has_lost_journal() && applied != flushed {
             replica.flush(drive).await;
@@ -228,7 +215,7 @@ pub async fn watch_store_space(replica: Arc<Replica>) {
             Ok(false) => {}
             Err(error) => tracing::warn!("cannot measure the free disk space: {error}"),
         }
-        tokio::time::sleep(STORE_SPACE_TICK).await;
+        tokio::time::sleep(TICK).await;
     }
 }
 
