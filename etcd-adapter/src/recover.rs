@@ -132,7 +132,7 @@ pub async fn run(Args { places, yes, gone, continues, flags, work, journal }: Ar
         Outcome::Serving => {
             println!("The journal `{}` works: there is nothing to recover.", recoverer.name);
             if let Some(report) = recoverer.last_report().await {
-                print!("{report}");
+                println!("{}", report.lines.join("\n"));
             }
         }
         Outcome::Unserved => bail!("the journal works, but no adapter runs on it yet: start the adapters"),

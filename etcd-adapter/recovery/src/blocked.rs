@@ -47,3 +47,15 @@ impl fmt::Display for Blocked {
 }
 
 impl std::error::Error for Blocked {}
+
+impl From<anyhow::Error> for Blocked {
+    fn from(error: anyhow::Error) -> Blocked {
+        Cause::Failed.because(format!("{error:#}"))
+    }
+}
+
+impl From<journal_client::Error> for Blocked {
+    fn from(error: journal_client::Error) -> Blocked {
+        anyhow::Error::new(error).into()
+    }
+}

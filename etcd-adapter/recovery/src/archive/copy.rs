@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use etcd_replica::env::OwnCluster;
 use etcd_replica::record::Forked;
 use futures::future::BoxFuture;
@@ -28,10 +28,9 @@ use proto::{JournalId, JournalName, Position, Trouble};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::archive::journal::bounds;
-use crate::archive::key::WrongKey;
 use crate::archive::moment::{Moment, last_part};
-use crate::archive::store::{Archive, Part, Timeline};
-use crate::foreign::{self, OtherProgram};
+use crate::archive::store::{Archive, Part, ReadError, Timeline};
+use crate::foreign;
 use crate::metrics::{Metrics, now_ms};
 
 /// A part (one object in the archive) is written as soon as its payloads reach this many bytes.
@@ -51,7 +50,8 @@ const PARTS_COMPARED: usize = 8;
 pub const LAST_WRITE_MAX: Duration = Duration::from_secs(20);
 
 /// Finds the journal that has the name now. The argument is the journal that the archive holds, if it holds one.
-pub type Open = Arc<dyn Fn(Option<(Timeline, JournalId)>) -> BoxFuture<'static, anyhow::Result<Found>> + Send + Sync>;
+pub type Open =
+    Arc<dyn Fn(Option<(Timeline, JournalId)>) -> BoxFuture<'static, Result<Found, CopyError>> + Send + Sync>;
 
 pub struct Found {
     pub journal: Arc<dyn ReadJournal>,
@@ -62,7 +62,7 @@ pub struct Found {
 
 impl Found {
     /// A journal that has no earlier one beside it.
-    pub async fn of(journal: impl ReadJournal) -> anyhow::Result<Found> {
+    pub async fn of(journal: impl ReadJournal) -> Result<Found, CopyError> {
         Ok(Found { description: journal.describe().await?, journal: Arc::new(journal), earlier: None })
     }
 }
@@ -89,13 +89,41 @@ struct Received {
     bytes: usize,
 }
 
-/// The journal does not continue what the archive holds.
+/// Why copying has failed.
+///
+/// This is no [`std::error::Error`], so that `?` cannot hide a fork in an [`anyhow::Error`].
 #[derive(Debug)]
-struct Foreign(String);
+pub enum CopyError {
+    /// The journal has another history than its timeline in the archive.
+    Forked(Forked),
+    /// The journal is no replacement of this archived timeline.
+    Foreign(Timeline),
+    /// The archive has another key, or the journal belongs to another program. No retry helps.
+    Unsuitable(anyhow::Error),
+    Failed(anyhow::Error),
+}
 
-impl std::fmt::Display for Foreign {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.0)
+impl From<anyhow::Error> for CopyError {
+    fn from(error: anyhow::Error) -> CopyError {
+        CopyError::Failed(error)
+    }
+}
+
+impl From<Error> for CopyError {
+    fn from(error: Error) -> CopyError {
+        match Forked::of(&error) {
+            Some(fork) => CopyError::Forked(fork),
+            None => CopyError::Failed(error.into()),
+        }
+    }
+}
+
+impl From<TailError> for CopyError {
+    fn from(error: TailError) -> CopyError {
+        match error {
+            TailError::Failed(error) => error.into(),
+            TailError::Gap { .. } | TailError::Broken { .. } => CopyError::Failed(error.into()),
+        }
     }
 }
 
@@ -121,7 +149,8 @@ impl Copier {
                 let (journal, description) = cluster.latest_in(own_cluster.as_deref(), &name, own.as_ref()).await?;
                 // Once the archive holds a journal, `follow` accepts only that journal and its replacements.
                 if archived.is_none() {
-                    foreign::check(&journal, &description).await?;
+                    let checked = foreign::check(&journal, &description).await;
+                    checked.map_err(|other| CopyError::Unsuitable(other.into()))?;
                 }
                 let earlier = archived.filter(|_| own != Some(description.identity()));
                 let earlier =
@@ -141,7 +170,7 @@ impl Copier {
         let following = async {
             loop {
                 match self.follow(&mut received).await {
-                    Err(error) if error.is::<WrongKey>() || error.is::<OtherProgram>() => return error,
+                    Err(CopyError::Unsuitable(error)) => return error,
                     followed => self.pause_after("journal", followed).await,
                 }
             }
@@ -165,10 +194,10 @@ impl Copier {
         }
     }
 
-    async fn pause_after(&self, what: &str, copied: anyhow::Result<()>) {
+    async fn pause_after(&self, what: &str, copied: Result<(), CopyError>) {
         match copied {
             Ok(()) => {}
-            Err(error) if is_fork(&error) => {
+            Err(CopyError::Forked(error)) => {
                 if self.metrics.forked.swap(1, Ordering::Relaxed) == 0 {
                     tracing::error!(
                         trouble = %Trouble::FORKED,
@@ -177,15 +206,16 @@ impl Copier {
                     );
                 }
             }
-            Err(error) if error.is::<Foreign>() => {
+            Err(CopyError::Foreign(old)) => {
                 if self.metrics.refuses.swap(1, Ordering::Relaxed) == 0 {
+                    let error = format!("it is no replacement of the archived timeline {old}");
                     tracing::error!(
                         "the journal is not archived, because {error}. To archive it, choose another --to or \
                          ETCD_ARCHIVE. Only to give up its data for the archived cluster, run restore --replace"
                     );
                 }
             }
-            Err(error) => {
+            Err(CopyError::Unsuitable(error) | CopyError::Failed(error)) => {
                 self.metrics.failures.fetch_add(1, Ordering::Relaxed);
                 tracing::warn!(%what, "archiving failed, trying again: {error:#}");
             }
@@ -194,23 +224,31 @@ impl Copier {
     }
 
     /// The latest timeline of this name in the archive, with the id of its journal.
-    async fn archived(&self) -> anyhow::Result<Option<(Timeline, JournalId)>> {
-        let named = self.archive.timelines().await?.into_iter().filter_map(|(timeline, record)| {
+    async fn archived(&self) -> Result<Option<(Timeline, JournalId)>, CopyError> {
+        let timelines = self.archive.timelines().await.map_err(|error| match error {
+            ReadError::WrongKey { .. } => CopyError::Unsuitable(error.into()),
+            ReadError::Missing(error) | ReadError::Unavailable(error) | ReadError::Damaged(error) => {
+                CopyError::Failed(error)
+            }
+        })?;
+        let named = timelines.into_iter().filter_map(|(timeline, record)| {
             record.filter(|record| record.name == self.name.as_str()).map(|record| (timeline, JournalId(record.id)))
         });
         Ok(named.max_by_key(|(timeline, _)| timeline.generation))
     }
 
     /// Finds the journal to go on with, and copies it until another journal has its name.
-    async fn follow(&self, received: &mut Received) -> anyhow::Result<()> {
+    async fn follow(&self, received: &mut Received) -> Result<(), CopyError> {
         self.write_received(received).await?;
         let archived = self.archived().await?;
-        let Found { journal, description, earlier } = (self.open)(archived).await.context("cannot open the journal")?;
+        let Found { journal, description, earlier } = match (self.open)(archived).await {
+            Err(CopyError::Failed(error)) => return Err(CopyError::Failed(error.context("cannot open the journal"))),
+            opened => opened?,
+        };
         if let Some((old, _)) = archived.filter(|(old, _)| *old != Timeline::of(&description)) {
-            ensure!(
-                description.is_replacement_of(&old.identity()),
-                Foreign(format!("it is no replacement of the archived timeline {old}"))
-            );
+            if !description.is_replacement_of(&old.identity()) {
+                return Err(CopyError::Foreign(old));
+            }
             // Drain before the new timeline begins, so that a restarted copier resumes the drain.
             if let Some(earlier) = earlier {
                 self.drain(old, &*earlier, received).await;
@@ -223,7 +261,7 @@ impl Copier {
         let entries = async {
             loop {
                 let copied = self.copy_entries(timeline, &*journal, received).await;
-                let copied = copied.and(self.write_received(received).await);
+                let copied = copied.and(self.write_received(received).await.map_err(CopyError::Failed));
                 if copied.is_ok() {
                     tracing::info!(%timeline, "the journal is closed, and archived to its end");
                     return std::future::pending().await;
@@ -267,27 +305,32 @@ impl Copier {
                 self.copy_entries(timeline, earlier, received).await?;
                 self.copy_checkpoints(timeline, earlier, false).await
             });
-            match drained.await.unwrap_or_else(|elapsed| Err(elapsed.into())) {
-                Err(error) if !is_fork(&error) => self.pause_after("replaced journal", Err(error)).await,
-                _ => return,
+            match drained.await.unwrap_or_else(|elapsed| Err(CopyError::Failed(elapsed.into()))) {
+                Ok(()) | Err(CopyError::Forked(_)) => return,
+                failed @ Err(CopyError::Foreign(_) | CopyError::Unsuitable(_) | CopyError::Failed(_)) => {
+                    self.pause_after("replaced journal", failed).await;
+                }
             }
         }
     }
 
     /// Fails unless the journal continues the archived parts. The timeline alone does not prove this, because all of
     /// the nodes' disks may have been reset to an earlier state.
-    async fn compare(&self, parts: &[Part], journal: &dyn ReadJournal, bounds: Tail) -> anyhow::Result<()> {
+    async fn compare(&self, parts: &[Part], journal: &dyn ReadJournal, bounds: Tail) -> Result<(), CopyError> {
         let (end, tail) = (parts.iter().map(|part| part.to).max().unwrap_or_default(), bounds.tail);
-        ensure!(end <= tail, Forked(format!("it ends at {tail}, and the archive at {end}")));
+        if end > tail {
+            return Err(CopyError::Forked(Forked(format!("it ends at {tail}, and the archive at {end}"))));
+        }
         let mut latest: Vec<&Part> = parts.iter().collect();
         latest.sort_by_key(|part| part.to);
         let mut archived = Vec::new();
         for part in latest.into_iter().rev().take(PARTS_COMPARED) {
-            match self.archive.read(part).await {
-                Err(error) if error.is::<object_store::Error>() => return Err(error),
+            archived = match self.archive.read(part).await {
+                Ok(runs) => runs,
+                Err(ReadError::Missing(error) | ReadError::Unavailable(error)) => return Err(CopyError::Failed(error)),
                 // A damaged part proves nothing, and must not stop the archiving. A trial restore reports the damage.
-                runs => archived = runs.unwrap_or_default(),
-            }
+                Err(ReadError::WrongKey { .. } | ReadError::Damaged(_)) => Vec::new(),
+            };
             if let Some(mark) = archived.last().and_then(|run| run.mark) {
                 // Every later call compares the mark, too.
                 journal.remember(mark);
@@ -307,8 +350,10 @@ impl Copier {
         loop {
             let run = runs.next().await.context("the stream of the journal's entries ended early")??;
             if run.to > last.position {
-                let differs = Forked(format!("its entry at {} differs from the archived one", last.position));
-                ensure!(run.entries.first() == Some(&last), differs);
+                if run.entries.first() != Some(&last) {
+                    let differs = format!("its entry at {} differs from the archived one", last.position);
+                    return Err(CopyError::Forked(Forked(differs)));
+                }
                 return Ok(());
             }
         }
@@ -320,7 +365,7 @@ impl Copier {
         timeline: Timeline,
         journal: &dyn ReadJournal,
         received: &mut Received,
-    ) -> anyhow::Result<()> {
+    ) -> Result<(), CopyError> {
         self.write_received(received).await?;
         received.directory = self.archive.entries(timeline);
         // List the archive first, so that another copier cannot have taken it beyond this tail.
@@ -348,7 +393,7 @@ impl Copier {
             if let Ok(run) = next {
                 let run = match run.context("the stream of the journal's entries ended early")? {
                     Err(TailError::Failed(Error::Refused(refusal))) if refusal.reason == Reason::Closed => {
-                        return self.write_received(received).await;
+                        return Ok(self.write_received(received).await?);
                     }
                     run => run?,
                 };
@@ -394,7 +439,7 @@ impl Copier {
         timeline: Timeline,
         journal: &dyn ReadJournal,
         repeat: bool,
-    ) -> anyhow::Result<()> {
+    ) -> Result<(), CopyError> {
         let contents = self.archive.contents(timeline).await?;
         let start = bounds(journal).await?.start;
         // `last` is the last archived checkpoint. It is `None` if the archive has a gap after that checkpoint, because
@@ -439,7 +484,7 @@ impl Copier {
         timeline: Timeline,
         pieces: &dyn ReadJournal,
         it: Registered,
-    ) -> anyhow::Result<()> {
+    ) -> Result<(), CopyError> {
         let directory = self.archive.checkpoint(timeline, it.position);
         let mut runs = pieces.tail(Position::NONE.next()).await?;
         let (mut part, mut part_bytes, mut next) = (Vec::new(), 0, Position::NONE);
@@ -476,14 +521,6 @@ async fn delete_old(archive: &Archive, timeline: Timeline, keep: Duration) -> an
         tracing::info!(deleted, before = %base.position, "old objects are deleted from the archive");
     }
     Ok(())
-}
-
-fn is_fork(error: &anyhow::Error) -> bool {
-    let refused = match error.downcast_ref() {
-        Some(TailError::Failed(error)) => Some(error),
-        _ => error.downcast_ref::<Error>(),
-    };
-    error.is::<Forked>() || refused.is_some_and(Error::is_fork)
 }
 
 fn bytes_of(run: &Run) -> usize {

@@ -15,7 +15,7 @@ use std::fmt;
 use std::fs::File;
 use std::io::Read;
 
-use anyhow::{Context, anyhow, bail, ensure};
+use anyhow::{Context, anyhow};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
@@ -24,7 +24,7 @@ use ring::rand::{SystemRandom, generate};
 
 /// Names the key file. It is a variable like the storage's credentials, so that every command takes it in the same way.
 pub const VARIABLE: &str = "ETCD_ARCHIVE_KEY_FILE";
-/// No object without encryption begins like this: those are JSON, zstd or the text of a report.
+/// No object without encryption begins like this: those are JSON or zstd.
 const MARK: &[u8; 8] = b"\0aesgcm1";
 /// At most this many bytes of a key file are read. A key has 44.
 const FILE_BYTES_MAX: u64 = 1024;
@@ -58,7 +58,14 @@ impl fmt::Display for WrongKey {
     }
 }
 
-impl std::error::Error for WrongKey {}
+/// Why an object cannot be decrypted.
+#[derive(Debug, thiserror::Error)]
+pub enum DecryptError {
+    #[error("{0}")]
+    WrongKey(WrongKey),
+    #[error("it was changed, cut, or exchanged for another object")]
+    Changed,
+}
 
 impl Key {
     pub fn read(path: &str) -> anyhow::Result<Key> {
@@ -87,21 +94,22 @@ pub fn encrypt(key: Option<&Key>, name: &str, mut content: Vec<u8>) -> anyhow::R
 }
 
 /// The content of the object `name`. Returns no byte of an encrypted object unless all of it is authentic.
-pub fn decrypt(key: Option<&Key>, name: &str, stored: Bytes) -> anyhow::Result<Bytes> {
-    const CHANGED: &str = "it was changed, cut, or exchanged for another object";
+pub fn decrypt(key: Option<&Key>, name: &str, stored: Bytes) -> Result<Bytes, DecryptError> {
     let (key, rest) = match (key, stored.strip_prefix(MARK)) {
         (None, None) => return Ok(stored),
-        (None, Some(_)) => bail!(WrongKey::Missing),
-        (Some(_), None) if MARK.starts_with(&stored) => bail!(CHANGED),
-        (Some(_), None) => bail!(WrongKey::Unused),
+        (None, Some(_)) => return Err(DecryptError::WrongKey(WrongKey::Missing)),
+        (Some(_), None) if MARK.starts_with(&stored) => return Err(DecryptError::Changed),
+        (Some(_), None) => return Err(DecryptError::WrongKey(WrongKey::Unused)),
         (Some(key), Some(rest)) => (key, rest),
     };
-    let (id, rest) = rest.split_first_chunk().context(CHANGED)?;
-    ensure!(*id == key.id, WrongKey::Other);
-    let (nonce, rest) = rest.split_first_chunk().context(CHANGED)?;
+    let (id, rest) = rest.split_first_chunk().ok_or(DecryptError::Changed)?;
+    if *id != key.id {
+        return Err(DecryptError::WrongKey(WrongKey::Other));
+    }
+    let (nonce, rest) = rest.split_first_chunk().ok_or(DecryptError::Changed)?;
     let mut content = rest.to_vec();
     let opened = key.cipher.open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::from(name), &mut content);
-    let length = opened.ok().context(CHANGED)?.len();
+    let length = opened.ok().ok_or(DecryptError::Changed)?.len();
     content.truncate(length);
     Ok(content.into())
 }

@@ -6,7 +6,7 @@
 //!     entries/FROM-TO-TIME                     the entries of [FROM, TO), the latest of them admitted at TIME
 //!     checkpoints/POSITION/FROM-TO-TIME        pieces of the checkpoint at POSITION
 //!     checkpoints/POSITION/registered          the checkpoint's metadata, as JSON; written last
-//! recoveries/LINEAGE-GENERATION-KEY            the report of the recovery that began this timeline, as text
+//! recoveries/LINEAGE-GENERATION-KEY            the report of the recovery that began this timeline, as JSON
 //! ```
 //!
 //! An object named `FROM-TO-TIME` is a *part*. It holds runs (batches of consecutive entries) in the form in which the
@@ -42,7 +42,7 @@ use rustix::fs::Mode;
 use serde::{Deserialize, Serialize};
 use url::Url;
 
-use crate::archive::key::{self, Key, WrongKey};
+use crate::archive::key::{self, DecryptError, Key, WrongKey};
 
 const FORMAT: u32 = 1;
 const COMPRESSION_LEVEL: i32 = 3;
@@ -139,6 +139,31 @@ impl Part {
     }
 }
 
+/// Why an object of the archive cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub enum ReadError {
+    /// The object store has no such object.
+    #[error(transparent)]
+    Missing(anyhow::Error),
+    /// The object store has failed. That proves nothing about the object, and a retry may help.
+    #[error(transparent)]
+    Unavailable(anyhow::Error),
+    #[error("cannot read {path} from the archive: {why}")]
+    WrongKey { path: Path, why: WrongKey },
+    /// The object was read, but its content cannot be used.
+    #[error(transparent)]
+    Damaged(anyhow::Error),
+}
+
+/// The report of a recovery, as the archive keeps it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReportRecord {
+    /// Whether writes are lost, or may be.
+    pub is_lossy: bool,
+    /// The text for an operator.
+    pub lines: Vec<String>,
+}
+
 /// A location in an object store or a directory that holds archived journals.
 #[derive(Clone)]
 pub struct Archive {
@@ -217,10 +242,17 @@ impl Archive {
     }
 
     /// Every object is read here, and written by [`Archive::put`], so that none escapes the encryption.
-    async fn get(&self, path: &Path) -> anyhow::Result<Bytes> {
-        let read =
-            async { key::decrypt(self.key.as_deref(), self.name(path), self.store.get(path).await?.bytes().await?) };
-        read.await.with_context(|| format!("cannot read {path} from the archive"))
+    async fn get(&self, path: &Path) -> Result<Bytes, ReadError> {
+        let what = || format!("cannot read {path} from the archive");
+        let stored = async { self.store.get(path).await?.bytes().await };
+        let stored = stored.await.map_err(|error| match error {
+            object_store::Error::NotFound { .. } => ReadError::Missing(anyhow!(error).context(what())),
+            _ => ReadError::Unavailable(anyhow!(error).context(what())),
+        })?;
+        key::decrypt(self.key.as_deref(), self.name(path), stored).map_err(|error| match error {
+            DecryptError::WrongKey(why) => ReadError::WrongKey { path: path.clone(), why },
+            DecryptError::Changed => ReadError::Damaged(anyhow!(error).context(what())),
+        })
     }
 
     async fn put(&self, path: &Path, payload: Vec<u8>) -> anyhow::Result<()> {
@@ -234,23 +266,25 @@ impl Archive {
     /// All timelines, each with the metadata of its journal if that can be read. A timeline that was partly deleted
     /// must not make the others unusable. It is still listed, so that a restore never takes an older one in its place.
     ///
-    /// Fails with [`WrongKey`] if the key suits no record. Readers and the copier begin here, so the copier never takes
-    /// the archive of another key for an empty one, and never mixes two keys in it.
-    pub async fn timelines(&self) -> anyhow::Result<Vec<(Timeline, Option<JournalRecord>)>> {
-        let listed = self.store.list_with_delimiter(Some(&self.root)).await.context("cannot list the archive")?;
+    /// Fails with [`ReadError::WrongKey`] if the key suits no record. Readers and the copier begin here, so the copier
+    /// never takes the archive of another key for an empty one, and never mixes two keys in it.
+    pub async fn timelines(&self) -> Result<Vec<(Timeline, Option<JournalRecord>)>, ReadError> {
+        let listed = self.store.list_with_delimiter(Some(&self.root)).await;
+        let listed = listed.context("cannot list the archive").map_err(ReadError::Unavailable)?;
         let (mut timelines, mut wrong_key) = (Vec::new(), None);
         for directory in listed.common_prefixes {
             if let Some(timeline) = directory.filename().and_then(Timeline::parse) {
-                let is_missing = |error: &object_store::Error| matches!(error, object_store::Error::NotFound { .. });
-                match self.record(timeline).await {
+                let record = match self.record(timeline).await {
+                    Ok(record) => Some(record),
                     // A store that does not answer proves nothing about the record.
-                    Err(error) if error.downcast_ref().is_some_and(|error| !is_missing(error)) => return Err(error),
-                    Err(error) => {
-                        wrong_key = error.is::<WrongKey>().then_some(error).or(wrong_key);
-                        timelines.push((timeline, None));
+                    Err(error @ ReadError::Unavailable(_)) => return Err(error),
+                    Err(error @ ReadError::WrongKey { .. }) => {
+                        wrong_key = Some(error);
+                        None
                     }
-                    Ok(record) => timelines.push((timeline, Some(record))),
-                }
+                    Err(ReadError::Missing(_) | ReadError::Damaged(_)) => None,
+                };
+                timelines.push((timeline, record));
             }
         }
         if let Some(error) = wrong_key.filter(|_| timelines.iter().all(|(_, record)| record.is_none())) {
@@ -260,11 +294,10 @@ impl Archive {
         Ok(timelines)
     }
 
-    pub async fn record(&self, timeline: Timeline) -> anyhow::Result<JournalRecord> {
+    pub async fn record(&self, timeline: Timeline) -> Result<JournalRecord, ReadError> {
         let path = self.directory(timeline).join("journal");
-        let record: JournalRecord = serde_json::from_slice(&self.get(&path).await?)?;
-        ensure!(record.format <= FORMAT, "{path} is of format {}, which this program does not know", record.format);
-        Ok(record)
+        let stored = self.get(&path).await?;
+        read_journal_record(&path, &stored).map_err(ReadError::Damaged)
     }
 
     /// Creates the timeline of a journal. Idempotent.
@@ -288,17 +321,23 @@ impl Archive {
         self.root.clone().join("recoveries").join(timeline.to_string())
     }
 
-    pub async fn keep_report(&self, timeline: Timeline, text: String) -> anyhow::Result<()> {
-        self.put(&self.report_path(timeline), text.into_bytes()).await
+    pub async fn keep_report(&self, timeline: Timeline, report: &ReportRecord) -> anyhow::Result<()> {
+        self.put(&self.report_path(timeline), serde_json::to_vec_pretty(report)?).await
     }
 
     /// The report of the recovery that began this timeline. `None` if it began in another way.
-    pub async fn report(&self, timeline: Timeline) -> anyhow::Result<Option<String>> {
-        match self.get(&self.report_path(timeline)).await {
-            Ok(text) => Ok(Some(String::from_utf8_lossy(&text).into_owned())),
-            Err(error) if matches!(error.downcast_ref(), Some(object_store::Error::NotFound { .. })) => Ok(None),
-            Err(error) => Err(error),
-        }
+    pub async fn report(&self, timeline: Timeline) -> Result<Option<ReportRecord>, ReadError> {
+        let stored = match self.get(&self.report_path(timeline)).await {
+            Ok(stored) => stored,
+            Err(ReadError::Missing(_)) => return Ok(None),
+            Err(error) => return Err(error),
+        };
+        // A malformed report counts as lossy, because damage must not hide a loss.
+        let malformed = |_| {
+            let lines = String::from_utf8_lossy(&stored).lines().map(str::to_owned).collect();
+            ReportRecord { is_lossy: true, lines }
+        };
+        Ok(Some(serde_json::from_slice(&stored).unwrap_or_else(malformed)))
     }
 
     /// Lists the archived entries and checkpoints of a timeline.
@@ -309,18 +348,17 @@ impl Archive {
             let position = directory.filename().and_then(|name| name.parse().ok()).map(Position);
             let position = position.with_context(|| format!("{directory} is not a checkpoint directory"))?;
             let read = self.get(&directory.clone().join("registered")).await;
-            let error = match read.and_then(|record| read_record(position, &record)) {
-                Ok(checkpoint) => return Ok(Some(checkpoint)),
-                Err(error) => error,
-            };
-            match error.downcast_ref() {
+            match read.and_then(|record| read_record(position, &record).map_err(ReadError::Damaged)) {
+                Ok(checkpoint) => Ok(Some(checkpoint)),
                 // `registered` is written last, so the checkpoint is still being copied, or its copy was abandoned.
-                Some(object_store::Error::NotFound { .. }) => {}
-                Some(_) => return Err(error),
+                Err(ReadError::Missing(_)) => Ok(None),
+                Err(ReadError::Unavailable(error)) => Err(error),
                 // Skip a damaged record, because a restore can use the other checkpoints.
-                None => tracing::error!(%directory, "the record of an archived checkpoint is damaged: {error:#}"),
+                Err(error @ (ReadError::WrongKey { .. } | ReadError::Damaged(_))) => {
+                    tracing::error!(%directory, "the record of an archived checkpoint is damaged: {error:#}");
+                    Ok(None)
+                }
             }
-            Ok(None)
         });
         let records: Vec<Option<Registered>> = records.buffer_unordered(RECORDS_AT_ONCE).try_collect().await?;
         let mut checkpoints: Vec<Registered> = records.into_iter().flatten().collect();
@@ -360,19 +398,9 @@ impl Archive {
     }
 
     /// Reads a part, and checks that it is complete and undamaged.
-    pub async fn read(&self, part: &Part) -> anyhow::Result<Vec<Run>> {
+    pub async fn read(&self, part: &Part) -> Result<Vec<Run>, ReadError> {
         let compressed = self.get(&part.path).await?;
-        let damaged = || format!("{} is damaged", part.path);
-        let mut plain = Vec::new();
-        let decoder = zstd::Decoder::new(&compressed[..])?;
-        decoder.take(PART_BYTES_MAX).read_to_end(&mut plain).with_context(damaged)?;
-        let (mut plain, mut reader, mut runs) = (Bytes::from(plain), RunReader::new(part.from), Vec::new());
-        while plain.has_remaining() {
-            let run = TailRun::decode_length_delimited(&mut plain).with_context(damaged)?;
-            runs.push(reader.take(run).with_context(damaged)?);
-        }
-        ensure!(reader.next == part.to, damaged());
-        Ok(runs)
+        read_part(part, &compressed).map_err(ReadError::Damaged)
     }
 
     /// Streams the runs in a directory, starting at `from`. Ends after the last part. A damaged part is reported as a
@@ -432,12 +460,34 @@ fn unavailable(error: anyhow::Error) -> TailError {
 
 /// Classifies a failure to read a part. An error of the object store may be temporary, so the reader can retry. Any
 /// other error means that the part is damaged and its entries are lost, so it is reported as a gap.
-fn read_error(part: &Part, error: anyhow::Error) -> TailError {
-    if error.is::<object_store::Error>() {
-        return unavailable(error);
+fn read_error(part: &Part, error: ReadError) -> TailError {
+    match error {
+        ReadError::Missing(error) | ReadError::Unavailable(error) => unavailable(error),
+        ReadError::WrongKey { .. } | ReadError::Damaged(_) => {
+            tracing::error!("a part of the archive cannot be read: {error:#}");
+            TailError::Gap { start: part.to }
+        }
     }
-    tracing::error!("a part of the archive cannot be read: {error:#}");
-    TailError::Gap { start: part.to }
+}
+
+fn read_part(part: &Part, compressed: &[u8]) -> anyhow::Result<Vec<Run>> {
+    let damaged = || format!("{} is damaged", part.path);
+    let mut plain = Vec::new();
+    let decoder = zstd::Decoder::new(compressed)?;
+    decoder.take(PART_BYTES_MAX).read_to_end(&mut plain).with_context(damaged)?;
+    let (mut plain, mut reader, mut runs) = (Bytes::from(plain), RunReader::new(part.from), Vec::new());
+    while plain.has_remaining() {
+        let run = TailRun::decode_length_delimited(&mut plain).with_context(damaged)?;
+        runs.push(reader.take(run).with_context(damaged)?);
+    }
+    ensure!(reader.next == part.to, damaged());
+    Ok(runs)
+}
+
+fn read_journal_record(path: &Path, record: &[u8]) -> anyhow::Result<JournalRecord> {
+    let record: JournalRecord = serde_json::from_slice(record)?;
+    ensure!(record.format <= FORMAT, "{path} is of format {}, which this program does not know", record.format);
+    Ok(record)
 }
 
 fn read_record(position: Position, record: &[u8]) -> anyhow::Result<Registered> {
@@ -656,6 +706,17 @@ mod tests {
         assert_eq!(names, [(TIMELINE, None), (whole, Some("whole".to_owned()))].into());
     }
 
+    #[tokio::test]
+    async fn a_report_keeps_its_verdict_and_damage_counts_as_a_loss() {
+        let archive = archive(&[], &[]).await;
+        assert_eq!(archive.report(TIMELINE).await.unwrap(), None);
+        let report = ReportRecord { is_lossy: false, lines: vec!["any text".into()] };
+        archive.keep_report(TIMELINE, &report).await.unwrap();
+        assert_eq!(archive.report(TIMELINE).await.unwrap(), Some(report));
+        archive.put(&archive.report_path(TIMELINE), b"{".to_vec()).await.unwrap();
+        assert!(archive.report(TIMELINE).await.unwrap().unwrap().is_lossy);
+    }
+
     /// Opens the archive in `dir/archive` with a key of equal bytes, or without a key.
     fn open_in(dir: &std::path::Path, archive: &str, key: Option<char>) -> Archive {
         let variable = key.map(|letter| {
@@ -678,7 +739,8 @@ mod tests {
             ("moved", Some('b'), WrongKey::Other),
             ("plain", Some('a'), WrongKey::Unused),
         ] {
-            assert_eq!(timelines(archive, key).await.unwrap_err().downcast_ref(), Some(&wrong));
+            let error = timelines(archive, key).await.unwrap_err();
+            assert!(matches!(&error, ReadError::WrongKey { why, .. } if *why == wrong), "{error:#}");
         }
     }
 
@@ -693,7 +755,7 @@ mod tests {
         assert!(format!("{:#}", archive.read(&part).await.unwrap_err()).contains("exchanged for another object"));
 
         forger.write(&archive.entries(TIMELINE), vec![run(1, 5)]).await.unwrap();
-        assert_eq!(archive.read(&part).await.unwrap_err().downcast_ref(), Some(&WrongKey::Unused));
+        assert!(matches!(archive.read(&part).await, Err(ReadError::WrongKey { why: WrongKey::Unused, .. })));
         archive.register(TIMELINE, checkpoint(3)).await.unwrap();
         forger.register(TIMELINE, checkpoint(4)).await.unwrap();
         assert_eq!(archive.contents(TIMELINE).await.unwrap().checkpoints, [checkpoint(3)]);

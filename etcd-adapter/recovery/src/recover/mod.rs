@@ -41,11 +41,10 @@ use tokio::time::{Instant, sleep, timeout};
 pub use self::given::Given;
 pub use self::plan::Mode;
 pub use self::read::{File, Work};
-use self::report::is_lossy;
 pub use self::report::{Report, Verdict};
 use self::round::{Outage, Round};
 pub use self::survey::{Archived, Known, Log, Place, Survey};
-use crate::archive::store::Archive;
+use crate::archive::store::{Archive, ReportRecord};
 use crate::blocked::{Blocked, Cause};
 use crate::metrics::Metrics;
 use crate::transfer::remote::Dialer;
@@ -181,8 +180,8 @@ impl Recoverer {
     /// Recovers whenever a majority is lost, for the archiver.
     pub async fn watch(&self, metrics: &Metrics) -> Infallible {
         let (mut outage, mut reported, mut surveyed) = (Outage::new(Mode::Watch), None, Instant::now());
-        let note_report = |journal: JournalIdentity, text: &str| {
-            if is_lossy(text) {
+        let note_report = |journal: JournalIdentity, is_lossy: bool| {
+            if is_lossy {
                 metrics.recovery_loss.store(journal.generation / 1000, Ordering::Relaxed);
             }
         };
@@ -195,9 +194,9 @@ impl Recoverer {
             let serving = serving.map(|it| it.identity());
             // Look for a report, because the instance that recovered this journal may be gone, or have no metrics.
             if let Some(journal) = serving.filter(|it| it.generation > 0 && reported != Some(*it))
-                && let Ok(text) = self.report_of(journal).await
+                && let Ok(report) = self.report_of(journal).await
             {
-                text.iter().for_each(|text| note_report(journal, text));
+                note_report(journal, report.is_some_and(|report| report.is_lossy));
                 reported = Some(journal);
             }
             let round =
@@ -208,7 +207,7 @@ impl Recoverer {
             let pause = match round {
                 Ok(Round::Done(outcome)) => {
                     if let Outcome::Recovered(report) = outcome {
-                        note_report(report.new, &report.to_string());
+                        note_report(report.new, report.verdict.is_lossy());
                     }
                     outage = Outage::new(Mode::Watch);
                     self.timeout
@@ -257,12 +256,12 @@ impl Recoverer {
     }
 
     /// The report in the archive of the recovery that made the working journal, if there is one.
-    pub async fn last_report(&self) -> Option<String> {
+    pub async fn last_report(&self) -> Option<ReportRecord> {
         self.report_of(self.serving(|_| true).await?.1.identity()).await.ok()?
     }
 
-    async fn report_of(&self, journal: JournalIdentity) -> anyhow::Result<Option<String>> {
+    async fn report_of(&self, journal: JournalIdentity) -> anyhow::Result<Option<ReportRecord>> {
         let Some(archive) = &self.archive else { return Ok(None) };
-        timeout(self.timeout, archive.report(journal.into())).await?
+        Ok(timeout(self.timeout, archive.report(journal.into())).await??)
     }
 }

@@ -49,14 +49,14 @@ impl Work {
     }
 }
 
-/// The log and this other copy differ below this position, so reading the log again would not help.
-#[derive(Debug)]
-pub struct Differs(pub Place, pub Position);
-
-impl std::fmt::Display for Differs {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "it differs from {} below {}, so it ends in a deposed leader's entries", self.0, self.1)
-    }
+/// Why a source cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub enum SourceError {
+    /// The log and this other copy differ below this position, so reading the log again would not help.
+    #[error("it differs from {0} below {1}, so it ends in a deposed leader's entries")]
+    Differs(Place, Position),
+    #[error(transparent)]
+    Failed(#[from] anyhow::Error),
 }
 
 /// The result of comparing one committed entry of a copy with a journal.
@@ -75,12 +75,12 @@ impl Recoverer {
         source: Source,
         (survey, seen): (&Survey, &Seen),
         (env, file): (&Env, Box<dyn File>),
-    ) -> anyhow::Result<(Content, Chosen)> {
+    ) -> Result<(Content, Chosen), SourceError> {
         let place = source.place.clone();
         let given = self.given.iter().find(|it| it.place == place).map(|it| &it.held);
         match (&place, given) {
-            (Place::Adapter { address, .. }, _) => self.read_adapter(old, source, address, env, file).await,
-            (Place::Archive, _) => self.read_archive(old, source, survey, env).await,
+            (Place::Adapter { address, .. }, _) => Ok(self.read_adapter(old, source, address, env, file).await?),
+            (Place::Archive, _) => Ok(self.read_archive(old, source, survey, env).await?),
             (_, Some(Held::State(state))) => {
                 let (summary, content) = (**state).clone();
                 Ok((content, Chosen { verified: source.end, source, time_ms: summary.time_ms, known: summary.known }))
@@ -133,11 +133,13 @@ impl Recoverer {
         survey: &Survey,
         seen: &Seen,
         env: &Env,
-    ) -> anyhow::Result<(Content, Chosen)> {
+    ) -> Result<(Content, Chosen), SourceError> {
         let log = seen.logs.get(&source.place).context("it is not open")?;
         let (history, mut verified) = (log.description(), log.committed());
         for Compared { place, end, is_equal } in self.compare(log, history, survey, seen).await? {
-            ensure!(is_equal, Differs(place, end));
+            if !is_equal {
+                return Err(SourceError::Differs(place, end));
+            }
             verified = verified.max(end);
         }
         let witnesses: Vec<_> =
@@ -166,8 +168,8 @@ impl Recoverer {
         let (mut entries, range) = (Vec::new(), history.start..history.tail);
         let part = survey.archive_of(history.identity()).and_then(|it| it.last.as_ref());
         if let Some((archive, part)) = self.archive.as_ref().zip(part) {
-            let runs = timeout(self.timeout, archive.read(part)).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
-            let runs = runs.unwrap_or_else(|error| {
+            let runs = async { anyhow::Ok(timeout(self.timeout, archive.read(part)).await??) };
+            let runs = runs.await.unwrap_or_else(|error| {
                 self.site.on_event(Event::Step(&format!("the archive is not compared: {error:#}")));
                 Vec::new()
             });
@@ -202,10 +204,10 @@ async fn entry_at(journal: &dyn ReadJournal, position: Position) -> anyhow::Resu
     }
 }
 
-/// Replays a log. Fails with [`Differs`] unless it has each of these state hashes at its position. The checksum of the
-/// entry there would not do, because an adapter resends an entry to the next leader, which may give it the same
-/// position after another prefix. Positions below the replay's checkpoint need no check, because that is committed. A
-/// snapshot has the hash 0, which is not checked.
+/// Replays a log. Fails with [`SourceError::Differs`] unless it has each of these state hashes at its position. The
+/// checksum of the entry there would not do, because an adapter resends an entry to the next leader, which may give it
+/// the same position after another prefix. Positions below the replay's checkpoint need no check, because that is
+/// committed. A snapshot has the hash 0, which is not checked.
 ///
 /// Also returns the revision at `verified`.
 pub(super) async fn replay_through(
@@ -214,12 +216,15 @@ pub(super) async fn replay_through(
     verified: Position,
     env: &Env,
     stall_max: Duration,
-) -> anyhow::Result<(Content, i64)> {
+) -> Result<(Content, i64), SourceError> {
     let positions = witnesses.iter().map(|(_, position, _)| *position).chain([verified]);
     let env = Env { hashes: Hashes::at(positions), ..env.clone() };
-    let content = replay(log.clone(), &log.describe().await?, &env, stall_max).await?;
+    let history = log.describe().await.map_err(anyhow::Error::from)?;
+    let content = replay(log, &history, &env, stall_max).await?;
     for (place, position, hash) in witnesses.iter().filter(|(.., hash)| *hash != 0) {
-        ensure!(env.hashes.get(*position).is_none_or(|own| own == *hash), Differs(place.clone(), *position));
+        if env.hashes.get(*position).is_some_and(|own| own != *hash) {
+            return Err(SourceError::Differs(place.clone(), *position));
+        }
     }
     Ok((content, env.hashes.revision(verified).context("the replay has noted no revision")?))
 }

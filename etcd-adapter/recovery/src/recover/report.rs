@@ -10,8 +10,7 @@ use proto::Position;
 use super::plan::Source;
 use super::survey::{Place, Survey};
 use crate::archive::moment::time;
-
-const NOTHING_LOST: &str = "Verdict: no known adapter acknowledged more.";
+use crate::archive::store::ReportRecord;
 
 /// What was learned by reading a source.
 #[derive(Debug, Clone)]
@@ -54,9 +53,14 @@ pub enum Verdict {
     Forked,
 }
 
-/// Whether this text of a report says that writes are lost, or may be.
-pub fn is_lossy(text: &str) -> bool {
-    !text.lines().any(|line| line == NOTHING_LOST)
+impl Verdict {
+    /// Whether writes are lost, or may be.
+    pub fn is_lossy(self) -> bool {
+        match self {
+            Verdict::NothingLost => false,
+            Verdict::MayBeLost | Verdict::Lost { .. } | Verdict::Forked => true,
+        }
+    }
 }
 
 impl Report {
@@ -109,13 +113,19 @@ impl Report {
         Report { old, new: old, source: place, end, verified, time_ms, unheard, verdict, notes }
     }
 
+    /// The form in which an archive keeps the report.
+    pub fn record(&self) -> ReportRecord {
+        let lines = self.to_string().lines().map(str::to_owned).collect();
+        ReportRecord { is_lossy: self.verdict.is_lossy(), lines }
+    }
+
     /// The last line of the report.
     pub fn loss(&self) -> String {
         let Report { end, verified, unheard, .. } = self;
         let through = if unheard.is_empty() { "any adapter".into() } else { unheard.join(", ") };
         let may = format!("writes through {through} from position {verified} ({}) on may be lost", when(self.time_ms));
         match self.verdict {
-            Verdict::NothingLost => NOTHING_LOST.to_owned(),
+            Verdict::NothingLost => "Verdict: no known adapter acknowledged more.".into(),
             Verdict::MayBeLost => format!("Verdict: {may}."),
             Verdict::Lost { to } => format!("Verdict: the positions {end} to {to} are lost, and {may}."),
             Verdict::Forked => {

@@ -13,8 +13,8 @@ use tokio::time::{Instant, timeout};
 
 use super::ask::Seen;
 use super::plan::{self, Mode, Orders, Plan, Source, Step};
-use super::read::{Differs, Work};
-use super::report::{Chosen, Report, Verdict, listing};
+use super::read::{SourceError, Work};
+use super::report::{Chosen, Report, listing};
 use super::survey::{Known, Place, Survey};
 use super::{Event, Fenced, LONG, Outcome, Recoverer, members};
 use crate::archive::moment::time;
@@ -181,8 +181,7 @@ impl Recoverer {
         let has_held = |(journal, since): (_, Instant)| journal == plan.old.identity && since.elapsed() >= self.wait;
         assert!(!plan.is_lost || outage.evidence.is_some_and(has_held), "a recovery acts before its evidence has held");
         assert!(mode != Mode::Look, "a dry run acts");
-        let acted = self.act(outage, &survey, &plan).await;
-        acted.map_err(|error| error.downcast().unwrap_or_else(|error| Cause::Failed.because(format!("{error:#}"))))
+        self.act(outage, &survey, &plan).await
     }
 
     async fn decide(&self, outage: &mut Outage) -> Result<(Survey, Option<Plan>), Blocked> {
@@ -353,8 +352,7 @@ impl Recoverer {
         let place = source.place.clone();
         self.tell(outage, &format!("reading {place}, which ends at position {}", source.end));
         outage.read = None;
-        let Work { env, file, guard } =
-            self.site.work().map_err(|error| Cause::Failed.because(format!("{error:#}")))?;
+        let Work { env, file, guard } = self.site.work()?;
         let read = async {
             let (mut content, chosen) = self.read_source(old, source, (&survey, &outage.seen), (&env, file)).await?;
             // Members of the program `etcd` keep their ids, unless neither an adapter nor the source lists them.
@@ -364,7 +362,7 @@ impl Recoverer {
                 None if !content.members.is_empty() => std::mem::take(&mut content.members),
                 None => content.state().members().cloned().collect(),
             };
-            anyhow::Ok((content, chosen))
+            Ok::<_, SourceError>((content, chosen))
         };
         let (mut content, mut chosen) = match read.await {
             Ok(read) => read,
@@ -395,14 +393,14 @@ impl Recoverer {
         outage: &mut Outage,
         survey: &Survey,
         place: Place,
-        error: &anyhow::Error,
+        error: &SourceError,
     ) -> Result<(), Blocked> {
         // An adapter that answers is never skipped, because it is certain to hold acknowledged writes.
         if matches!(place, Place::Adapter { .. }) {
             return Err(Cause::Failed.because(format!("cannot read {place}: {error:#}")));
         }
         // Only the uncommitted end of a log can be a deposed leader's.
-        if let Some(Differs(other, end)) = error.downcast_ref()
+        if let SourceError::Differs(other, end) = error
             && survey.logs.iter().any(|log| log.place == place && *end <= log.committed)
         {
             outage.seen.forked.insert(other.clone(), format!("it differs from {place} below {end}"));
@@ -411,7 +409,7 @@ impl Recoverer {
         self.tell(outage, &format!("cannot use {place}: {error:#}"));
         let failed = outage.failed_reads.entry(place.clone()).or_default();
         *failed += 1;
-        if *failed >= READ_TRIES || error.is::<Differs>() {
+        if *failed >= READ_TRIES || matches!(error, SourceError::Differs(..)) {
             outage.skipped.insert(place, format!("{error:#}"));
         }
         Ok(())
@@ -431,7 +429,7 @@ impl Recoverer {
         Ok(is_same.then_some(now))
     }
 
-    async fn act(&self, outage: &mut Outage, survey: &Survey, plan: &Plan) -> anyhow::Result<Round> {
+    async fn act(&self, outage: &mut Outage, survey: &Survey, plan: &Plan) -> Result<Round, Blocked> {
         if let Step::Fill { cluster_id, holder } = &plan.step {
             return self.publish(outage, survey, plan, (cluster_id, *holder)).await;
         }
@@ -455,18 +453,18 @@ impl Recoverer {
                 // A log that its node could not serve may be readable now.
                 (outage.failed_reads, outage.skipped) = Default::default();
             }
-            _ => anyhow::bail!("the cluster has changed: run this again"),
+            _ => return Err(Cause::Failed.because("the cluster has changed: run this again")),
         }
         Ok(Round::Acted)
     }
 
     /// The report, if its loss is acceptable.
-    fn check_loss(&self, outage: &Outage, survey: &Survey, plan: &Plan) -> anyhow::Result<Report> {
+    fn check_loss(&self, outage: &Outage, survey: &Survey, plan: &Plan) -> Result<Report, Blocked> {
         let report = outage.report(survey, plan).context("the source is not the furthest any more")?;
         let began_ms = outage.began_ms.unwrap_or_else(|| self.site.now_ms());
         let loss = Duration::from_millis(began_ms.saturating_sub(report.time_ms));
-        if report.verdict != Verdict::NothingLost && self.max_loss.is_some_and(|max| loss > max) {
-            anyhow::bail!(Cause::MaxLoss.because(format!(
+        if report.verdict.is_lossy() && self.max_loss.is_some_and(|max| loss > max) {
+            return Err(Cause::MaxLoss.because(format!(
                 "the furthest copy is {}, which ends at {} UTC, but the outage was first seen at {} UTC: that is more \
                  than --max-loss. Bring back an adapter or a disk, or accept the loss with `etcd-adapter recover`",
                 report.source,
@@ -484,7 +482,7 @@ impl Recoverer {
         survey: &Survey,
         plan: &Plan,
         (cluster_id, holder): (&str, Option<JournalIdentity>),
-    ) -> anyhow::Result<Round> {
+    ) -> Result<Round, Blocked> {
         // Check first, because writing takes long.
         self.fence(&plan.lost, survey.missing()).await?;
         self.check_loss(outage, survey, plan)?;
@@ -515,7 +513,7 @@ impl Recoverer {
             let is_expected = filling.closes().map(|it| it.identity()) == holder;
             let Some(now) = self.confirm(outage, survey, plan).await?.filter(|_| is_expected) else { return Ok(None) };
             let report = Report { new, ..self.check_loss(outage, &now, plan)? };
-            anyhow::Ok(Some((superseded(&now, plan, cluster_id), report)))
+            Ok::<_, Blocked>(Some((superseded(&now, plan, cluster_id), report)))
         };
         let (superseded, report) = match prepared.await {
             Ok(Some(prepared)) => prepared,
@@ -527,7 +525,7 @@ impl Recoverer {
         };
         self.site.on_event(Event::Report(&report));
         if let Some(archive) = &self.archive {
-            let kept = timeout(self.timeout, archive.keep_report(report.new.into(), format!("{report}\n"))).await;
+            let kept = timeout(self.timeout, archive.keep_report(report.new.into(), &report.record())).await;
             if let Err(error) = kept.unwrap_or_else(|elapsed| Err(elapsed.into())) {
                 self.tell(outage, &format!("the report is not archived: {error:#}"));
             }

@@ -12,7 +12,7 @@ use proto::journal::{GroupStatus, JournalInfo, Members, SeenLeader, Voters};
 use proto::{JournalId, Lineage, Mark, Position};
 
 use super::plan::{Orders, Plan, Source, Step, plan};
-use super::read::{Differs, replay_through};
+use super::read::{SourceError, replay_through};
 use super::report::Chosen;
 use super::*;
 use crate::transfer::remote::Unheard;
@@ -258,7 +258,7 @@ fn nothing_is_lost_only_if_every_known_adapter_says_so() {
         let source = Source { place: log_place(2), end: Position(70), term: 2 };
         let chosen = Chosen { source, verified: Position(60), time_ms: 0, known };
         let report = Report::new(old(), &chosen, [&survey, &survey], &BTreeMap::new());
-        assert_eq!(is_lossy(&report.to_string()), report.verdict != Verdict::NothingLost);
+        assert_eq!(report.record().is_lossy, report.verdict != Verdict::NothingLost);
         (report.verdict, report.unheard.join(","))
     };
     let (one, may) = (|| formed().with(summary("a", 60)), |names: &str| (Verdict::MayBeLost, names.to_owned()));
@@ -307,7 +307,7 @@ async fn a_log_with_the_same_entry_after_another_prefix_is_skipped() {
     let further = replay(log_with("acknowledged", &["resent", "last"]).await, &witnesses).await.unwrap();
     assert_eq!(further.state().index().live(), 3);
     let deposed = replay(log_with("deposed", &["resent", "last"]).await, &witnesses).await;
-    assert!(deposed.err().unwrap().is::<Differs>());
+    assert!(matches!(deposed, Err(SourceError::Differs(..))));
 }
 
 #[tokio::test]
