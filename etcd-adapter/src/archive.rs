@@ -15,6 +15,7 @@ use etcd_recovery::rehearsal::verify_repeatedly;
 use etcd_recovery::restore::{Past, env, ephemeral};
 use etcd_recovery::transfer::{unless_stopped, until_stopped};
 use etcd_replica::config::Journal as JournalConfig;
+use etcd_replica::end::End;
 use etcd_server::adapter::Adapter;
 use journal_client::{Cluster, Journal, Settings, TcpConnector};
 use journal_service::values::duration;
@@ -142,11 +143,11 @@ async fn serve(Serve { from, when, work, journal, flags }: Serve) -> anyhow::Res
     let config = ephemeral(flags)?;
     let journal: Arc<dyn Journal> = Arc::new(AsOf::new(journal, end.until).await?);
     let starting = Adapter::start_in(config, env(work.path()), Some(journal), None);
-    let mut adapter = unless_stopped(starting).await?;
+    let mut adapter = unless_stopped(async { starting.await.map_err(End::into_error) }).await?;
     println!("Serving the cluster as it was at {end}, at {}.", adapter.addresses.join(", "));
     println!("What clients write here is kept in memory until this program ends.");
-    if let Some(error) = until_stopped(adapter.failed()).await? {
-        return Err(error);
+    if let Some(end) = until_stopped(adapter.failed()).await? {
+        return Err(end.into_error());
     }
     adapter.shutdown().await;
     Ok(())

@@ -12,8 +12,8 @@ use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 use async_trait::async_trait;
-use etcd_replica::apply::Fatal;
 use etcd_replica::config::request_bytes_max;
+use etcd_replica::end::End;
 use etcd_replica::env::{Env as AdapterEnv, KeepPeerUrls};
 use etcd_replica::process::store_space;
 use etcd_server::front::listen::ACCEPT_AGAIN;
@@ -44,15 +44,6 @@ const WAITING_MAX: usize = 64;
 const SEGMENT_BYTES: u64 = 16 << 20;
 /// The variables of `journal-server` that a member's node reads, too. They say how soon a slow machine counts as failed.
 const NODE_VARIABLES: [&str; 3] = ["JOURNAL_ELECTION_MIN", "JOURNAL_ELECTION_MAX", "JOURNAL_DISK_SLOW"];
-
-#[derive(Debug)]
-struct Emptied;
-
-impl std::fmt::Display for Emptied {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("the data directory was emptied while this member ran")
-    }
-}
 
 pub fn main(assignment: &str) -> ExitCode {
     let read = || {
@@ -87,12 +78,14 @@ pub fn main(assignment: &str) -> ExitCode {
     }
 }
 
-async fn run_adapter(settings: Settings, plan: AdapterPlan) -> anyhow::Result<()> {
+async fn run_adapter(settings: Settings, plan: AdapterPlan) -> Result<(), End> {
     let (own, _) = passed::receive(io::stdin()).context("the supervisor is gone")?;
     let (archiver, _) = passed::receive(io::stdin()).context("the supervisor is gone")?;
     let (peers, directory) = (Peers::new(&settings)?, Directory::of(&settings));
     // `kubeadm reset` empties the directory of a member that still runs, and the next `join` needs it to stay empty.
-    ensure!(directory.member.exists(), Emptied);
+    if !directory.member.exists() {
+        return Err(End::Emptied);
+    }
     let mut other_metrics = BTreeMap::from([(metrics::NODE_PATH, metrics::reader(own.try_clone()?))]);
     if settings.archive.is_some() {
         other_metrics.insert(metrics::ARCHIVER_PATH, metrics::reader(archiver));
@@ -158,10 +151,9 @@ async fn run_node(settings: Settings, plan: NodePlan, supervisor: u32) -> anyhow
     }
 }
 
-fn code_of_adapter(error: &anyhow::Error) -> ExitCode {
-    let code = program::code_of(error);
-    let code = if error.is::<Emptied>() { ExitCode::from(supervisor::FOR_GOOD) } else { code };
-    if matches!(error.downcast_ref(), Some(Fatal::Removed)) { ExitCode::from(supervisor::REMOVED) } else { code }
+fn code_of_adapter(end: &End) -> ExitCode {
+    let code = program::code_of(end);
+    if matches!(end, End::Removed) { ExitCode::from(supervisor::REMOVED) } else { code }
 }
 
 fn code_of_archiver(error: &anyhow::Error) -> ExitCode {

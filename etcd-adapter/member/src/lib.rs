@@ -29,7 +29,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use anyhow::bail;
+use anyhow::anyhow;
 use etcd_replica::config;
 use journal_service::service_manager::ServiceManager;
 use journal_service::settings::environment;
@@ -82,19 +82,38 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     program::run("etcd", log, false, supervise(settings, &name, manager), code_of)
 }
 
-fn code_of(error: &anyhow::Error) -> ExitCode {
-    let ended = error.downcast_ref::<stock::Ended>();
-    if ended.is_some_and(|ended| ended.0.success()) {
-        // etcd exits like this when its member is removed.
-        tracing::info!("{error}");
-    } else {
-        tracing::error!("the member exits with an error: {error:#}");
+/// Why a member exits although no signal has stopped it.
+enum MemberError {
+    EtcdEnded(stock::Ended),
+    Failed(anyhow::Error),
+}
+
+impl<E: Into<anyhow::Error>> From<E> for MemberError {
+    fn from(error: E) -> MemberError {
+        MemberError::Failed(error.into())
     }
-    ended.map_or(ExitCode::FAILURE, stock::Ended::pass_on)
+}
+
+fn code_of(error: &MemberError) -> ExitCode {
+    match error {
+        MemberError::EtcdEnded(ended) => {
+            if ended.0.success() {
+                // etcd exits like this when its member is removed.
+                tracing::info!("{ended}");
+            } else {
+                tracing::error!("the member exits with an error: {ended}");
+            }
+            ended.pass_on()
+        }
+        MemberError::Failed(error) => {
+            tracing::error!("the member exits with an error: {error:#}");
+            ExitCode::FAILURE
+        }
+    }
 }
 
 /// Runs the member until a signal stops it. A second signal ends it at once.
-async fn supervise(settings: Settings, name: &Path, manager: ServiceManager) -> anyhow::Result<()> {
+async fn supervise(settings: Settings, name: &Path, manager: ServiceManager) -> Result<(), MemberError> {
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     // A member has no planned restart, and certificates are reloaded without a signal.
     let _ignored = signal(SignalKind::hangup())?;
@@ -140,7 +159,7 @@ async fn supervise(settings: Settings, name: &Path, manager: ServiceManager) -> 
 
 /// Runs what the directory calls for, again and again. Each step returns when it has changed the directory's state, or
 /// when the member must stop.
-async fn run_engines(member: &Arc<Member>) -> anyhow::Result<()> {
+async fn run_engines(member: &Arc<Member>) -> Result<(), MemberError> {
     let stop = &member.stop;
     let mut is_start = true;
     while !stop.is_cancelled() && stop.run_until_cancelled(switch::resume(member)).await.transpose()?.is_some() {
@@ -160,11 +179,13 @@ async fn run_engines(member: &Arc<Member>) -> anyhow::Result<()> {
                 stop.run_until_cancelled(switch::take_over(member)).await.transpose()?;
             }
             State::Etcd => run_etcd(member).await?,
-            State::Guarded => bail!(
-                "{} has the guard file, but no member.json: part of it is lost. Bring it back whole, or remove this \
+            State::Guarded => {
+                return Err(MemberError::Failed(anyhow!(
+                    "{} has the guard file, but no member.json: part of it is lost. Bring it back whole, or remove this \
                  member and add it again",
-                member.directory.member.display()
-            ),
+                    member.directory.member.display()
+                )));
+            }
             State::Journal(record) if record.origin == Origin::Forming => {
                 let _pages = Pages::open(member)?;
                 stop.run_until_cancelled(begin::form(member, record)).await.transpose()?;
@@ -179,7 +200,7 @@ async fn run_engines(member: &Arc<Member>) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn run_etcd(member: &Arc<Member>) -> anyhow::Result<()> {
+async fn run_etcd(member: &Arc<Member>) -> Result<(), MemberError> {
     // After the way back, clients must not wait for the archiver's last write.
     tokio::join!(switch::serve_etcd(member, Stock::start(member)?), member.archiver.stop()).0
 }

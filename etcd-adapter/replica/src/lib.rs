@@ -12,7 +12,8 @@
 //!
 //! In the background, [`lease_clock`] decides when leases expire, [`auto_compaction`] when to compact, [`checkpoint`]
 //! writes checkpoints, and [`divergence`] compares state hashes. `periodic_tasks` drives lease expiry,
-//! auto-compaction, feature levels and alarms. [`mod@env`] is what the simulation replaces.
+//! auto-compaction, feature levels and alarms. [`mod@env`] is what the simulation replaces. [`end`] lists the
+//! reasons for which an adapter ends.
 //!
 //! Five modules lie below all these, and the crates above use them too. [`config`] reads the settings once, [`metrics`]
 //! holds the counters, [`auth`] identifies clients, [`failover`] has what supervisor and adapter share, and [`process`]
@@ -25,6 +26,7 @@ pub mod boot;
 pub mod checkpoint;
 pub mod config;
 pub mod divergence;
+pub mod end;
 pub mod env;
 pub mod failover;
 pub mod lease_clock;

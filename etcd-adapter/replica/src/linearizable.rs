@@ -19,6 +19,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use crate::end::End;
 use crate::metrics::Metrics;
 use crate::proposal::Proposer;
 use crate::record::Forked;
@@ -202,7 +203,7 @@ impl ReadConfirmation {
         journal: Arc<dyn Journal>,
         metrics: Arc<Metrics>,
         stop: CancellationToken,
-    ) -> anyhow::Result<()> {
+    ) -> Result<(), End> {
         let ended = stop.run_until_cancelled(self.poll_tail(journal, &metrics)).await;
         let mut state = self.shared.state.lock();
         state.stopped = true;
@@ -211,7 +212,7 @@ impl ReadConfirmation {
         ended.map_or(Ok(()), Err)
     }
 
-    async fn poll_tail(&self, journal: Arc<dyn Journal>, metrics: &Metrics) -> anyhow::Error {
+    async fn poll_tail(&self, journal: Arc<dyn Journal>, metrics: &Metrics) -> End {
         loop {
             let _ = timeout(IDLE_EVERY, self.awaited()).await;
             let applied = {
@@ -223,7 +224,7 @@ impl ReadConfirmation {
             match journal.check_tail().await {
                 Ok(answer) => {
                     if answer.tail < applied {
-                        return Shorter { tail: answer.tail, seen: applied }.into();
+                        return End::Shorter { tail: answer.tail, seen: applied };
                     }
                     let readers = std::mem::take(&mut self.shared.state.lock().requested);
                     let served = readers.len();
@@ -234,8 +235,8 @@ impl ReadConfirmation {
                     }
                 }
                 // The journal client has seen a higher tail before, whether or not this adapter has applied that far.
-                Err(Error::Shorter { tail, seen }) => return Shorter { tail, seen }.into(),
-                Err(error) if error.is_fork() => return Forked(error.to_string()).into(),
+                Err(Error::Shorter { tail, seen }) => return End::Shorter { tail, seen },
+                Err(error) if error.is_fork() => return End::Forked(Forked(error.to_string())),
                 Err(error) => {
                     metrics.reads_failed.add(1);
                     tracing::debug!("no answer to CheckTail: {error}");
@@ -283,17 +284,6 @@ impl ReadConfirmation {
             let _ = reader.send(());
         }
     }
-}
-
-/// The journal's tail is lower than a position that this adapter has already seen.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "the journal ends at {tail}, and this adapter has seen it reach {seen}: it is not the same journal, or it lost \
-     entries"
-)]
-pub struct Shorter {
-    pub tail: Position,
-    pub seen: Position,
 }
 
 #[cfg(test)]

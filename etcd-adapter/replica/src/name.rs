@@ -11,7 +11,7 @@
 //! failover of the journal.
 //!
 //! A process exits if it finds the holder alive, or if another process takes its name later. The supervisor does not
-//! restart it (`is_for_good` in `adapter.rs`).
+//! restart it ([`End::is_for_good`]).
 
 use std::time::Duration;
 
@@ -20,6 +20,7 @@ use journal_client::Journal;
 use proto::Position;
 use tokio::time::{sleep, timeout};
 
+use crate::end::End;
 use etcd_state::command::{self, Command};
 
 /// How long a process waits for a sign of life from the name's holder before it takes the name. This is long enough for
@@ -48,19 +49,14 @@ impl Identity {
     }
 }
 
-/// Another running adapter has the name.
-#[derive(Debug, thiserror::Error)]
-#[error("another adapter runs under the name `{0}`: each needs its own --name")]
-pub struct InUse(pub String);
-
 /// Waits until `holder`, the producer that has this name, has been silent for long enough. Fails if the holder shows a
 /// sign of life. `tail` is the journal's tail, read after this process started.
-pub async fn wait_until_free(name: &str, journal: &dyn Journal, tail: Position, holder: Position) -> Result<(), InUse> {
+pub async fn wait_until_free(name: &str, journal: &dyn Journal, tail: Position, holder: Position) -> Result<(), End> {
     tracing::info!(name, "another process had this name: checking whether it still runs");
     let mut term = term_of(journal).await;
     loop {
         if timeout(SILENT_MAX, sign_of_life(name, journal, tail, holder)).await.is_ok() {
-            return Err(InUse(name.to_owned()));
+            return Err(End::NameInUse(name.to_owned()));
         }
         let now = term_of(journal).await;
         if now.is_some() && now == term {

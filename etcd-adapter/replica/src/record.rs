@@ -24,9 +24,14 @@ pub struct Record {
 }
 
 /// The journal has another history than this adapter has served. The text says from which position on.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Forked(pub String);
+
+impl std::fmt::Display for Forked {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.0)
+    }
+}
 
 impl Forked {
     pub fn of(error: &Error) -> Option<Forked> {

@@ -33,6 +33,7 @@ use super::view::View;
 use super::watch::{CatchUpReader, Hub};
 use super::{Replica, boot};
 use crate::config::{Config, Source};
+use crate::end::End;
 use crate::failover::served;
 use crate::metrics::Metrics;
 use crate::process::tasks::Tasks;
@@ -78,7 +79,7 @@ impl Replica {
         description: Description,
         nodes: Option<Arc<Nodes>>,
         process: Process<'_>,
-    ) -> anyhow::Result<(Arc<Replica>, Background)> {
+    ) -> Result<(Arc<Replica>, Background), End> {
         let Process { config, env, metrics, progress, stop, .. } = process;
         if let Source::Cluster(_) = config.source {
             boot::check_policy(&description)?;
@@ -350,14 +351,14 @@ impl Background {
         });
         self.tasks.spawn(async move { Ok(reading.await.context("the catch-up reader ended unexpectedly")??) });
         let applying = self.applying.spawn(replayed.applier.run(replayed.entries, stop.clone()));
-        self.tasks.spawn(async move { Ok(applying.await.context("apply ended unexpectedly")??) });
+        self.tasks.spawn(async move { applying.await.context("apply ended unexpectedly")? });
         {
             let (reads, journal) = (replica.reads.clone(), self.journal.clone());
             let (metrics, stop) = (metrics.clone(), stop.clone());
             self.tasks.spawn(reads.run(journal, metrics, stop));
         }
         let stop = stop.clone();
-        self.tasks.spawn(async move { Ok(proposals.run(stop).await?) });
+        self.tasks.spawn(proposals.run(stop));
     }
 
     fn run_periodic_tasks(&mut self, replica: &Arc<Replica>, drive: Drive) {
@@ -375,7 +376,7 @@ impl Background {
 /// Compacted rows count towards the quota and take disk space until they are deleted. If the store is at its quota or
 /// short of disk space, deletes them now, because otherwise the first write would raise the NOSPACE alarm. A full
 /// partition raises no alarm, and so does not delay the start.
-async fn clear_if_full(config: &Config, partitions: &Partitions, replayed: &mut ReplayedReplica) -> anyhow::Result<()> {
+async fn clear_if_full(config: &Config, partitions: &Partitions, replayed: &mut ReplayedReplica) -> Result<(), End> {
     let ReplayedReplica { applier, store_space, .. } = replayed;
     let quota = config.limits.quota_bytes.filter(|_| partitions.in_force().is_none());
     let is_full = quota.is_some_and(|quota| applier.view.logical_bytes() >= quota);
@@ -396,7 +397,7 @@ async fn take_name(
     env: &Env,
     view: &View,
     journal: &dyn Journal,
-) -> anyhow::Result<(Identity, Position)> {
+) -> Result<(Identity, Position), End> {
     let identity = boot::identity(config, env).context("cannot store this adapter's identity in the data directory")?;
     let holder = view.with_state(|state| {
         let producer = own_member(config, state)?.producer?;

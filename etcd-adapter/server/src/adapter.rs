@@ -4,22 +4,21 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, anyhow};
 use etcd_http2::memory::Budget;
-use etcd_replica::apply::{Fatal, SharedApplyStatus};
+use etcd_replica::apply::SharedApplyStatus;
+use etcd_replica::boot::CannotContinue;
 use etcd_replica::boot::find::{Finder, Found, log_refusal};
 use etcd_replica::boot::progress::Step;
-use etcd_replica::boot::{CannotContinue, Replaced};
 use etcd_replica::config::{Config, Reach, Source, Url};
+use etcd_replica::end::End;
 use etcd_replica::env::Env;
-use etcd_replica::linearizable::Shorter;
 use etcd_replica::metrics::Metrics;
 use etcd_replica::nodes::Nodes;
 use etcd_replica::process::drain::Drain;
 use etcd_replica::process::tasks::Tasks;
-use etcd_replica::proposal::EndReason;
-use etcd_replica::record::{Forked, Record};
-use etcd_replica::{Background, Process, Replica, boot, name};
+use etcd_replica::record::Record;
+use etcd_replica::{Background, Process, Replica, boot};
 use futures::future::BoxFuture;
 use journal_client::{Description, Journal};
 use journal_view::live::LiveView;
@@ -81,12 +80,12 @@ pub struct Adapter {
 
 impl Adapter {
     /// Starts an adapter. Returns once it serves clients.
-    pub async fn start(config: Config) -> anyhow::Result<Adapter> {
+    pub async fn start(config: Config) -> Result<Adapter, End> {
         Adapter::start_in(config, Env::default(), None, None).await
     }
 
     /// Like [`Adapter::start`], on a journal that is open already.
-    pub async fn start_on(config: Config, journal: Option<Arc<dyn Journal>>) -> anyhow::Result<Adapter> {
+    pub async fn start_on(config: Config, journal: Option<Arc<dyn Journal>>) -> Result<Adapter, End> {
         Adapter::start_in(config, Env::default(), journal, None).await
     }
 
@@ -97,7 +96,7 @@ impl Adapter {
         env: Env,
         journal: Option<Arc<dyn Journal>>,
         listeners: Option<OpenListeners>,
-    ) -> anyhow::Result<Adapter> {
+    ) -> Result<Adapter, End> {
         let mut adapter = Adapter::prepare(config, env, journal, listeners).await?;
         adapter.accept();
         Ok(adapter)
@@ -111,7 +110,7 @@ impl Adapter {
         env: Env,
         journal: Option<Arc<dyn Journal>>,
         listeners: Option<OpenListeners>,
-    ) -> BoxFuture<'static, anyhow::Result<Adapter>> {
+    ) -> BoxFuture<'static, Result<Adapter, End>> {
         Box::pin(Adapter::assemble(config, env, journal, listeners))
     }
 
@@ -120,7 +119,7 @@ impl Adapter {
         env: Env,
         journal: Option<Arc<dyn Journal>>,
         listeners: Option<OpenListeners>,
-    ) -> anyhow::Result<Adapter> {
+    ) -> Result<Adapter, End> {
         if !config.ignored.is_empty() {
             tracing::warn!("these settings have no effect on an adapter: {}", config.ignored.join(", "));
         }
@@ -141,7 +140,7 @@ impl Adapter {
         let metrics_listeners = given_or_open(&mut client_listeners, Role::Metrics, &config.listen_metrics).await?;
         let peer_listeners = given_or_open(&mut client_listeners, Role::Peers, &config.peers.listen).await?;
         if let Some(listener) = client_listeners.iter().find(|listener| listener.url.tls && tls.is_none()) {
-            anyhow::bail!("no TLS certificate is configured for {}", listener.url.text);
+            return Err(End::Failed(anyhow!("no TLS certificate is configured for {}", listener.url.text)));
         }
         let addresses = client_listeners.iter().map(ClientListener::address).collect();
 
@@ -263,8 +262,8 @@ impl Adapter {
         self.shared.replica.apply_status.clone()
     }
 
-    /// Waits until the adapter fails. Returns the error.
-    pub async fn failed(&mut self) -> anyhow::Error {
+    /// Waits until the adapter fails. Returns the reason.
+    pub async fn failed(&mut self) -> End {
         tokio::select! {
             biased;
             error = self.background.tasks.first_failure() => error,
@@ -277,49 +276,61 @@ impl Adapter {
     /// adapter and returns `Ok`. The caller must then start a new `Adapter`, which rebuilds the store. Returns an
     /// error, which ends the process, after any other failure, or if the diverged store cannot be dropped. A fork
     /// returns `Ok`, too: the new `Adapter` keeps the store, and hands it out until the journal is replaced.
-    pub async fn replace_store(self, config: &Config, error: anyhow::Error) -> anyhow::Result<()> {
-        let (env, journal) = (self.env.clone(), self.background.journal.clone());
-        if error.is::<Replaced>() || error.is::<Shorter>() || fork_of(&error).is_some() {
-            // The store may be the only copy of the last writes.
-            let replica = self.shared.replica.clone();
-            self.abandon().await;
-            replica.flush(env.drive).await;
-            if let Some(fork) = fork_of(&error) {
+    pub async fn replace_store(self, config: &Config, end: End) -> Result<(), End> {
+        let env = self.env.clone();
+        let journal = self.background.journal.clone();
+        match &end {
+            End::Replaced { .. } => {
+                self.abandon_and_flush().await;
+                tracing::warn!("restarting the adapter on another journal: {end}");
+                Ok(())
+            }
+            End::Shorter { .. } => {
+                self.abandon_and_flush().await;
+                Err(end)
+            }
+            End::Forked(fork) => {
+                self.abandon_and_flush().await;
                 boot::record_fork(config, &env, fork);
-                return Ok(());
+                Ok(())
             }
-            if error.is::<Shorter>() {
-                return Err(error);
-            }
-            tracing::warn!("restarting the adapter on another journal: {error}");
-            return Ok(());
-        }
-        match error.downcast_ref() {
-            Some(Fatal::Diverged { position }) => {
+            End::Diverged { position } => {
                 tracing::error!(
                     trouble = %Trouble::DISAGREES,
                     %position,
-                    "dropping the store and rebuilding it from the journal: {error}"
+                    "dropping the store and rebuilding it from the journal: {end}"
                 );
                 self.abandon().await;
-                boot::drop_store(config, &env, &*journal)
-                    .await
-                    .context("the store has diverged and could not be dropped")
+                let dropped = boot::drop_store(config, &env, &*journal).await;
+                dropped.context("the store has diverged and could not be dropped").map_err(End::Failed)
             }
             // The store need not be dropped here, because the next start replaces its content with a newer checkpoint.
-            Some(Fatal::Gap { .. }) => {
-                tracing::warn!("restarting the adapter from a newer checkpoint: {error}");
+            End::Gap { .. } => {
+                tracing::warn!("restarting the adapter from a newer checkpoint: {end}");
                 self.abandon().await;
                 Ok(())
             }
-            Some(Fatal::Removed) => {
+            End::Removed => {
                 self.abandon().await;
                 boot::leave(config, &env, &*journal).await;
-                Err(error)
+                Err(end)
             }
             // Returned without a graceful shutdown, because answers from a state that may be wrong must stop at once.
-            _ => Err(error),
+            End::CannotContinue(_)
+            | End::NoMember(_)
+            | End::NameInUse(_)
+            | End::NameTaken
+            | End::Emptied
+            | End::Failed(_) => Err(end),
         }
+    }
+
+    /// Stops at once, and flushes the store, because it may be the only copy of the last writes.
+    async fn abandon_and_flush(self) {
+        let replica = self.shared.replica.clone();
+        let drive = self.env.drive;
+        self.abandon().await;
+        replica.flush(drive).await;
     }
 
     /// Stops at once, because further answers might be wrong.
@@ -352,23 +363,6 @@ impl Adapter {
         if tokio::time::timeout(GRACE, ended).await.is_err() {
             tracing::warn!("some tasks did not end within {GRACE:?}");
         }
-    }
-}
-
-/// Whether the error is final, so that this adapter must stay down. That is the case if another adapter has taken this
-/// adapter's name, or if the members do not include this adapter. A restart would either fail again or take the name
-/// away from the other adapter.
-pub fn is_for_good(error: &anyhow::Error) -> bool {
-    matches!(error.downcast_ref(), Some(EndReason::Replaced))
-        || matches!(error.downcast_ref(), Some(Fatal::Removed | Fatal::NoMember(_)))
-        || error.is::<name::InUse>()
-}
-
-/// The fork that has caused this error, if any.
-pub fn fork_of(error: &anyhow::Error) -> Option<&Forked> {
-    match error.downcast_ref() {
-        Some(Fatal::Forked(fork)) => Some(fork),
-        _ => error.downcast_ref(),
     }
 }
 
@@ -413,7 +407,7 @@ async fn begin(
     memory: &Budget,
     stop: &CancellationToken,
     listeners: &[(Arc<ClientListener>, Front)],
-) -> anyhow::Result<(Arc<Shared>, Background)> {
+) -> Result<(Arc<Shared>, Background), End> {
     // With `--ephemeral` and no journal from the caller, this adapter creates its own journal in memory. No other
     // adapter reads that journal, so this adapter may trim the entries that it has applied.
     let is_alone = journal.is_none() && matches!(config.source, Source::Ephemeral);
@@ -438,27 +432,36 @@ async fn begin(
             started = Replica::start(wrapped, description, nodes, process) => started,
             () = finder.lost(&*journal, &health.progress) => continue,
         };
-        match started.map_err(anyhow::Error::downcast::<CannotContinue>) {
+        let end = match started {
             Ok(started) => break (record, started),
-            Err(Ok(why)) => refused = Some((tried, why)),
-            Err(Err(error)) => {
-                if let Some(fork) = fork_of(&error) {
-                    boot::record_fork(config, env, fork);
-                    refused = Some((tried, CannotContinue(fork.advice())));
-                    continue;
-                }
-                if matches!(error.downcast_ref(), Some(Fatal::Removed)) {
-                    boot::leave(config, env, &*journal).await;
-                }
-                return Err(error);
+            Err(end) => end,
+        };
+        let why = match end {
+            End::CannotContinue(why) => why,
+            End::Forked(fork) => {
+                boot::record_fork(config, env, &fork);
+                CannotContinue(fork.advice())
             }
-        }
+            End::Removed => {
+                boot::leave(config, env, &*journal).await;
+                return Err(end);
+            }
+            // The store stays as it is.
+            End::Replaced { .. }
+            | End::Shorter { .. }
+            | End::Diverged { .. }
+            | End::Gap { .. }
+            | End::NoMember(_)
+            | End::NameInUse(_)
+            | End::NameTaken
+            | End::Emptied
+            | End::Failed(_) => return Err(end),
+        };
+        refused = Some((tried, why));
     };
     health.progress.enter(Step::Finding);
     let (replacement, stop) = (finder.replacement(replica.clone(), record, health.progress.clone()), stop.clone());
-    background.tasks.spawn(async move {
-        stop.run_until_cancelled(replacement).await.map_or(Ok(()), |replaced| Err(replaced.into()))
-    });
+    background.tasks.spawn(async move { stop.run_until_cancelled(replacement).await.map_or(Ok(()), Err) });
     let shared = Arc::new(Shared::new(replica.clone(), config, env, memory.clone(), health.metrics.clone()));
     background.tasks.until_stop(capacity::watch(shared.clone()));
     replica.report_ready().await;

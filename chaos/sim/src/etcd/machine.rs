@@ -8,13 +8,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcd_replica::apply::{Fatal, SharedApplyStatus};
-use etcd_replica::boot::Replaced;
+use etcd_replica::apply::SharedApplyStatus;
 use etcd_replica::config::{Config, OwnNode, Url};
+use etcd_replica::end::End as AdapterEnd;
 use etcd_replica::env::{DataDirectory, Drive, Env, InMemory, Random, WallClock};
-use etcd_replica::linearizable::Shorter;
 use etcd_replica::store::Store;
-use etcd_server::adapter::{Adapter, fork_of};
+use etcd_server::adapter::Adapter;
 use etcd_server::front::listen::ClientListener;
 use etcd_state::mvcc::At;
 use journal_client::Journal;
@@ -241,7 +240,7 @@ impl Machine {
             Ok(adapter) => adapter,
             // While the adapter was starting, the journal was trimmed past the checkpoint that the adapter loaded. The
             // next start loads a newer checkpoint.
-            Err(error) if matches!(error.downcast_ref(), Some(Fatal::Gap { .. })) => {
+            Err(error @ AdapterEnd::Gap { .. }) => {
                 self.trace.event(format_args!("{} starts again: {error:#}", self.name));
                 self.end_process(End::Kill, None).await;
                 return sleep(RESTART).await;
@@ -274,29 +273,35 @@ impl Machine {
     /// Handles a failure of the adapter as the real program does. If the adapter's journal was replaced or has forked,
     /// or its store has diverged or is so old that the next entries were trimmed (a gap), the program restarts with a
     /// new store. After any other failure, it exits.
-    async fn failed(&self, error: anyhow::Error, adapter: Adapter) {
-        let reason = format!("{error:#}");
-        if error.is::<Replaced>() || error.is::<Shorter>() || fork_of(&error).is_some() {
-            if fork_of(&error).is_some() {
-                self.trace.counted("fork", &self.name);
+    async fn failed(&self, end: AdapterEnd, adapter: Adapter) {
+        let reason = format!("{end:#}");
+        match end {
+            AdapterEnd::Replaced { .. } | AdapterEnd::Shorter { .. } | AdapterEnd::Forked(_) => {
+                if matches!(end, AdapterEnd::Forked(_)) {
+                    self.trace.counted("fork", &self.name);
+                }
+                self.trace.event(format_args!("{} restarts: {reason}", self.name));
+                let config = self.state.lock().config.clone();
+                return match adapter.replace_store(&config, end).await {
+                    Ok(()) => self.end_process(End::Kill, None).await,
+                    Err(end) => self.exited(format!("{end:#}"), None).await,
+                };
             }
-            self.trace.event(format_args!("{} restarts: {reason}", self.name));
-            let config = self.state.lock().config.clone();
-            return match adapter.replace_store(&config, error).await {
-                Ok(()) => self.end_process(End::Kill, None).await,
-                Err(error) => self.exited(format!("{error:#}"), None).await,
-            };
-        }
-        match error.downcast_ref() {
-            Some(Fatal::Gap { .. }) => self.trace.event(format_args!("{} restarts after a gap: {reason}", self.name)),
-            Some(Fatal::Diverged { .. }) => {
+            AdapterEnd::Gap { .. } => self.trace.event(format_args!("{} restarts after a gap: {reason}", self.name)),
+            AdapterEnd::Diverged { .. } => {
                 self.trace.event(format_args!("{} drops its store: {reason}", self.name));
                 self.history.exited(&self.name, &reason);
                 let mut state = self.state.lock();
                 state.exits.push(reason);
                 state.store.discard().expect("memory can be discarded");
             }
-            _ => return self.exited(reason, Some(adapter)).await,
+            AdapterEnd::CannotContinue(_)
+            | AdapterEnd::Removed
+            | AdapterEnd::NoMember(_)
+            | AdapterEnd::NameInUse(_)
+            | AdapterEnd::NameTaken
+            | AdapterEnd::Emptied
+            | AdapterEnd::Failed(_) => return self.exited(reason, Some(adapter)).await,
         }
         self.end_process(End::Kill, Some(adapter)).await;
     }
@@ -338,7 +343,7 @@ impl Machine {
         state.store = Arc::new(left);
     }
 
-    async fn start(&self, net: HostNet, seed: u64, starts: u32) -> anyhow::Result<Adapter> {
+    async fn start(&self, net: HostNet, seed: u64, starts: u32) -> Result<Adapter, AdapterEnd> {
         let mut listener = Net::listen(&net, ([10, 0, 0, self.host.0], 7400).into()).await?;
         let (accepted, connections) = mpsc::channel::<Box<dyn Io>>(64);
         tokio::spawn(async move {

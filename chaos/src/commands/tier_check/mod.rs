@@ -14,6 +14,7 @@ use anyhow::{Context, bail, ensure};
 use etcd_recovery::transfer::unless_stopped;
 use etcd_recovery::work::WorkDir;
 use etcd_replica::config::{self, Config, Journal as JournalConfig, JournalFlags, Source};
+use etcd_replica::end::End;
 use etcd_replica::partitions::Tier;
 use etcd_replica::partitions::needs::{self, size, tier_named};
 use etcd_replica::process::store_space;
@@ -91,12 +92,12 @@ async fn check(Args { tier, data_dir, duration, divide_by, journal }: Args) -> a
 
     let mut running = None;
     let faults = unless_stopped(async {
-        let adapter = running.insert(Adapter::start(config).await?);
+        let adapter = running.insert(Adapter::start(config).await.map_err(End::into_error)?);
         let (shared, address) = (adapter.shared.clone(), adapter.addresses.concat());
         let trial = Trial { tier: &tier, shared: &shared, address: &address, dir: work.path(), duration };
         tokio::select! {
             faults = trial.run() => faults,
-            error = adapter.failed() => Err(error.context("the adapter has failed")),
+            end = adapter.failed() => Err(end.into_error().context("the adapter has failed")),
         }
     })
     .await;

@@ -30,6 +30,7 @@ pub use ask::{Hash, Member as Listed, Release, get};
 pub use handle::Handle;
 pub use pages::Pages;
 
+use super::MemberError;
 use super::children::ASSIGNMENT;
 use super::context::Member;
 use super::settings::{Engine, Settings};
@@ -168,10 +169,10 @@ impl Stock {
 
     /// Returns when etcd has exited by itself. The member must then exit too, as etcd would have: its service manager
     /// knows whether to restart it, and a removed member must stay down. Cancel-safe.
-    pub async fn ended(&mut self) -> anyhow::Error {
+    pub async fn ended(&mut self) -> MemberError {
         match self.process.wait().await {
-            Ok(status) => anyhow!(Ended(status)),
-            Err(error) => anyhow!(error).context("cannot wait for stock etcd"),
+            Ok(status) => MemberError::EtcdEnded(Ended(status)),
+            Err(error) => MemberError::Failed(anyhow!(error).context("cannot wait for stock etcd")),
         }
     }
 

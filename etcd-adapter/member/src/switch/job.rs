@@ -20,6 +20,7 @@ use etcd_recovery::transfer::{Content, Destination};
 use etcd_replica::boot::progress::Progress;
 use etcd_replica::boot::{self, Boot};
 use etcd_replica::config::Source;
+use etcd_replica::end::End;
 use etcd_replica::env::Env;
 use etcd_replica::store::{RocksOptions, Store};
 use etcd_server::front::passed;
@@ -206,8 +207,9 @@ impl Worker<'_> {
         // This call, unlike the next one, waits until the journal has a leader.
         journal.check_tail().await?;
         let description = journal.describe().await?;
-        let Boot { store, state, .. } =
-            boot::boot(&self.settings.config, &env_in(dir), &journal, &description, &Progress::default()).await?;
+        let booted =
+            boot::boot(&self.settings.config, &env_in(dir), &journal, &description, &Progress::default()).await;
+        let Boot { store, state, .. } = booted.map_err(End::into_error)?;
         Ok(Content::of_store(description.identity(), store, state))
     }
 

@@ -33,6 +33,7 @@ use std::sync::Arc;
 pub use job::work;
 pub use takeover::take_over;
 
+use super::MemberError;
 use super::context::Member;
 use super::directory::Record;
 use super::journal;
@@ -67,7 +68,7 @@ fn warn_if_left(deleted: anyhow::Result<()>) {
 }
 
 /// Lets stock etcd serve until the member must stop, or an attempt to switch has stopped it.
-pub async fn serve_etcd(member: &Arc<Member>, mut stock: Stock) -> anyhow::Result<()> {
+pub async fn serve_etcd(member: &Arc<Member>, mut stock: Stock) -> Result<(), MemberError> {
     // Another member may be guarded, and need a majority of the nodes for its verdict.
     if let Some(plan) = Files::of(&member.settings).provisional()? {
         member.node.start(&plan)?;
@@ -87,7 +88,7 @@ pub async fn serve_etcd(member: &Arc<Member>, mut stock: Stock) -> anyhow::Resul
         }
         joined = validate => joined,
     };
-    part.switch(Some(stock), last).await
+    Ok(part.switch(Some(stock), last).await?)
 }
 
 /// Lets the adapter serve until the member must stop, or an attempt to switch has stopped it.

@@ -4,9 +4,10 @@
 use proto::{Position, Trouble};
 use tokio::time::Instant;
 
-use super::{Applier, Fatal};
+use super::Applier;
 use crate::divergence::agreement::Verdict;
 use crate::divergence::history::{Dispute, Evidence};
+use crate::end::End;
 use crate::env::Hashes;
 use etcd_state::command::{EntryBody, StatusReport};
 use etcd_state::mvcc::{Answer, Applied, Member, Outcome, Reply};
@@ -70,7 +71,7 @@ impl Applier {
         all: &[(EntryBody, Applied)],
         end: Position,
         hash: u128,
-    ) -> Result<(), Fatal> {
+    ) -> Result<(), End> {
         for (_, applied) in all {
             self.agreement.record_hash(applied.position.next(), applied.hash);
         }
@@ -98,13 +99,13 @@ impl Applier {
     }
 
     /// Compares another adapter's status report with this adapter's state hash at that position.
-    fn compare(&mut self, reporter: Position, status_report: StatusReport) -> Result<(), Fatal> {
+    fn compare(&mut self, reporter: Position, status_report: StatusReport) -> Result<(), End> {
         let verdict = self.agreement.compare(self.own, reporter, status_report, Instant::now());
         self.act_on(verdict, reporter, status_report.applied)
     }
 
     /// Acts on the verdict from comparing this adapter's state at `position` with the state of `reporter`.
-    pub(super) fn act_on(&mut self, verdict: Verdict, reporter: Position, position: Position) -> Result<(), Fatal> {
+    pub(super) fn act_on(&mut self, verdict: Verdict, reporter: Position, position: Position) -> Result<(), End> {
         self.apply_status.lock().compared += u64::from(verdict != Verdict::Unknown);
         let mut replay = false;
         if let Verdict::Disagrees { rebuild } = verdict {
@@ -134,7 +135,7 @@ impl Applier {
         {
             self.replays.reset();
         }
-        if replay { Err(Fatal::Diverged { position }) } else { Ok(()) }
+        if replay { Err(End::Diverged { position }) } else { Ok(()) }
     }
 
     /// Updates the status from all comparisons. Producers that are gone no longer count.

@@ -16,7 +16,8 @@ use proto::Position;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Applier, Fatal};
+use super::Applier;
+use crate::end::End;
 use crate::env::Drive;
 use crate::metrics::Metrics;
 use crate::store::{Depth, StoreError};
@@ -51,7 +52,7 @@ const REST_MAX: Duration = Duration::from_secs(1);
 impl Applier {
     /// Immediately forgets and sweeps the data that compactions made unreadable. Call only before the adapter serves
     /// clients, because afterwards a client might still be reading that data.
-    pub async fn clear(&mut self) -> Result<(), Fatal> {
+    pub async fn clear(&mut self) -> Result<(), End> {
         let Some((_, floor)) = self.compactions.drain(..).next_back() else { return Ok(()) };
         let (state, store, metrics) = (self.state.clone(), self.store.clone(), self.metrics.clone());
         let depth = if self.is_short_of_space() { Depth::Full } else { Depth::Normal };
@@ -83,9 +84,10 @@ impl Applier {
     }
 
     /// Background maintenance in small steps: flushes, forgets and sweeps.
-    pub(super) fn maintain(&mut self) -> Result<(), Fatal> {
+    pub(super) fn maintain(&mut self) -> Result<(), End> {
         if let Some(why) = self.view.broken() {
-            return Err(Fatal::Broken(why));
+            // The store failed in another task: one that answers a client, flushes or sweeps.
+            return Err(End::Failed(anyhow::anyhow!("the store failed: {why}")));
         }
         let due = self.store.unflushed_bytes() > FLUSH_BYTES || self.last_flush.elapsed() > FLUSH_EVERY;
         if due && !self.flushing.swap(true, Ordering::AcqRel) {
@@ -148,7 +150,7 @@ impl Applier {
     }
 
     /// Lets the index forget some of the revisions that a compaction made unreadable.
-    fn forget(&mut self) -> Result<(), Fatal> {
+    fn forget(&mut self) -> Result<(), End> {
         let (after, requested) = (self.forget_after, self.store.requested_sweep());
         let is_due = |&(applied, floor): &(Instant, i64)| applied.elapsed() >= after || floor <= requested;
         if self.forgetting.is_none() && self.compactions.front().is_some_and(is_due) {

@@ -50,7 +50,7 @@ impl Applier {
 
     /// Opens the snapshot for a checkpoint, if one is requested, and starts computing the content hash. Called when
     /// everything up to the checkpoint's marker is written.
-    pub(super) fn pass_marker(&mut self, checkpoint: JournalId, marker: Position) -> Result<(), Fatal> {
+    pub(super) fn pass_marker(&mut self, checkpoint: JournalId, marker: Position) -> Result<(), End> {
         let Some(subscribers) = &self.subscribers else { return Ok(()) };
         self.snapshots.serve(Some(checkpoint), &self.view)?;
         self.votes.lock().begin(marker);
@@ -76,7 +76,7 @@ impl Applier {
     }
 
     /// Takes the content hashes that an entry reports, and compares them with this adapter's own.
-    pub(super) fn compare_content_hashes(&mut self, body: &EntryBody) -> Result<(), Fatal> {
+    pub(super) fn compare_content_hashes(&mut self, body: &EntryBody) -> Result<(), End> {
         for note in body.commands.iter().filter_map(Note::read) {
             let Note::Content { marker, hash } = note else { continue };
             let compared = self.votes.lock().on_report(marker, body.producer, hash, self.own);

@@ -29,6 +29,7 @@ use crate::checkpoint::votes::Votes;
 use crate::config::FORGET_AFTER;
 use crate::divergence::agreement::Agreement;
 use crate::divergence::history::{Dispute, History};
+use crate::end::End;
 use crate::env::{DataDirectory, Drive, Hashes, Observer, Replays};
 use crate::failover::served::ServedPosition;
 use crate::lease_clock::LeaseClock;
@@ -40,7 +41,7 @@ use crate::proposal::{AppliedEntry, Proposer};
 use crate::record::Forked;
 use crate::snapshot::Snapshots;
 use crate::store::{Batch, Origin, Staged, Store, StoreError};
-use crate::view::{Published, ReadError, View};
+use crate::view::{Published, View};
 use crate::watch::Hub;
 use alarms::Alarms;
 use maintenance::FORGET_EVERY;
@@ -64,40 +65,6 @@ const STEP_KEYS: usize = 1000;
 const RETRY: Duration = Duration::from_millis(100);
 /// If a tail stream delivers no entry for this long although the journal has more entries, apply opens a new stream.
 const STARVED_AFTER: Duration = Duration::from_secs(2);
-
-/// Why apply ended. After `Diverged` and `Gap` the adapter rebuilds its store, and after `Forked` it keeps the store
-/// and stops serving. All others end the process.
-#[derive(Debug, thiserror::Error)]
-pub enum Fatal {
-    #[error(transparent)]
-    Store(#[from] StoreError),
-    #[error(transparent)]
-    Lost(#[from] ValueLost),
-    #[error(transparent)]
-    Read(#[from] ReadError),
-    #[error(transparent)]
-    Forked(#[from] Forked),
-    /// The store failed in another task: one that answers a client, flushes or sweeps.
-    #[error("the store failed: {0}")]
-    Broken(String),
-    #[error("the journal begins at {start} now, and this adapter has applied up to {applied} only")]
-    Gap { start: Position, applied: Position },
-    #[error("this member was removed from the cluster")]
-    Removed,
-    /// The member list has no place for this adapter.
-    #[error(transparent)]
-    NoMember(Refusal),
-    /// The store must be dropped and rebuilt from the journal.
-    #[error("this adapter's state at {position} differs from that of other adapters")]
-    Diverged { position: Position },
-}
-
-impl Fatal {
-    /// The end of an adapter whose `Hello` is refused for good.
-    pub fn of_hello(refusal: Refusal) -> Fatal {
-        if refusal == Refusal::HelloRemoved { Fatal::Removed } else { Fatal::NoMember(refusal) }
-    }
-}
 
 /// The apply task's status, for health checks and metrics.
 #[derive(Debug, Clone, Copy)]
@@ -273,7 +240,7 @@ impl Applier {
     }
 
     /// Applies entries until `target` is reached, or until an entry is above this program's feature level.
-    pub async fn catch_up(&mut self, journal: &dyn ReadJournal, target: Position) -> Result<(), Fatal> {
+    pub async fn catch_up(&mut self, journal: &dyn ReadJournal, target: Position) -> Result<(), End> {
         while self.view.applied() < target && self.apply_status.lock().stopped_by_level.is_none() {
             self.follow(journal, Some(target)).await?;
         }
@@ -286,7 +253,7 @@ impl Applier {
     }
 
     /// Applies entries as they arrive, until `stop` is cancelled.
-    pub async fn run(mut self, journal: Arc<dyn ReadJournal>, stop: CancellationToken) -> Result<(), Fatal> {
+    pub async fn run(mut self, journal: Arc<dyn ReadJournal>, stop: CancellationToken) -> Result<(), End> {
         let follow = async {
             loop {
                 self.follow(&*journal, None).await?;
@@ -302,7 +269,7 @@ impl Applier {
 
     /// Keeps the adapter running while apply is stopped at an entry that only a newer program can apply. Until the
     /// upgrade, the existing state stays readable and the store is maintained.
-    async fn wait_for_upgrade(&mut self) -> Result<(), Fatal> {
+    async fn wait_for_upgrade(&mut self) -> Result<(), End> {
         let mut ticks = tokio::time::interval(FORGET_EVERY);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
@@ -312,7 +279,7 @@ impl Applier {
     }
 
     /// Reads one tail stream to its end.
-    async fn follow(&mut self, journal: &dyn ReadJournal, target: Option<Position>) -> Result<(), Fatal> {
+    async fn follow(&mut self, journal: &dyn ReadJournal, target: Option<Position>) -> Result<(), End> {
         let applied = self.view.applied();
         let mut tail = match journal.tail(applied).await {
             Ok(tail) => tail,
@@ -346,9 +313,11 @@ impl Applier {
             match run {
                 Some(Ok(run)) => runs.push(run),
                 Some(Err(TailError::Gap { start })) => {
-                    return Err(Fatal::Gap { start, applied: self.view.applied() });
+                    return Err(End::Gap { start, applied: self.view.applied() });
                 }
-                Some(Err(TailError::Failed(error))) if error.is_fork() => return Err(Forked(error.to_string()).into()),
+                Some(Err(TailError::Failed(error))) if error.is_fork() => {
+                    return Err(End::Forked(Forked(error.to_string())));
+                }
                 Some(Err(error)) => {
                     tracing::warn!(trouble = %Trouble::NO_JOURNAL, "the tail stream broke: {error}");
                     ended = true;
@@ -400,7 +369,7 @@ impl Applier {
     }
 
     /// Applies the runs and publishes them, in as many batches as needed.
-    fn apply(&mut self, runs: Vec<Run>) -> Result<(), Fatal> {
+    fn apply(&mut self, runs: Vec<Run>) -> Result<(), End> {
         let mut pending = PendingBatch::begin(self.view.applied());
         for run in runs {
             pending.term = pending.term.max(run.term);
@@ -459,7 +428,7 @@ impl Applier {
     }
 
     /// Writes what was applied, then publishes it and notifies the services.
-    fn write_and_publish(&mut self, pending: PendingBatch) -> Result<(), Fatal> {
+    fn write_and_publish(&mut self, pending: PendingBatch) -> Result<(), End> {
         let PendingBatch { began, batch, all, origin, applied, term } = pending;
         if self.subscribers.is_none() {
             self.compare_with_history(&all);
@@ -611,7 +580,7 @@ impl Applier {
         body: EntryBody,
         applied: Applied,
         own_entries: &mut Vec<AppliedEntry>,
-    ) -> Result<(), Fatal> {
+    ) -> Result<(), End> {
         let Some(subscribers) = &self.subscribers else { return Ok(()) };
         // If this entry ended this adapter's producer, tell the proposer. Telling it any sooner would be wrong, because
         // the proposer must first answer the producer's earlier entries. So check `applied.ended` instead of the state:
@@ -630,7 +599,7 @@ impl Applier {
                         // removed while the process had no contact, and a new member was added in its place, perhaps as
                         // a learner. Stop in that case, because a process must never become another member.
                         if !(subscribers.member)(*member) {
-                            return Err(Fatal::Removed);
+                            return Err(End::Removed);
                         }
                     }
                     own_entries.push(AppliedEntry::Started { nonce: hello.nonce, position: applied.position });
@@ -638,7 +607,7 @@ impl Applier {
                 Some(Err(refusal @ (Refusal::HelloRemoved | Refusal::HelloLostData(_) | Refusal::HelloNotAdded)))
                     if subscribers.proposer.has_sent_hello(hello.nonce) =>
                 {
-                    return Err(Fatal::of_hello(refusal.clone()));
+                    return Err(End::of_hello(refusal.clone()));
                 }
                 _ => {
                     let state = self.state.read();
@@ -687,7 +656,7 @@ impl PendingBatch {
 /// Why an entry was not applied.
 enum Stop {
     Level(u32),
-    Fatal(Fatal),
+    Fatal(End),
 }
 
 #[cfg(test)]

@@ -485,7 +485,7 @@ async fn an_adapter_behind_the_trim_stops() {
     journal.append(Entry::new("x")).await.unwrap();
     journal.trim(Position(5)).await.unwrap();
     let ended = applier.run(Arc::new(journal), CancellationToken::new()).await;
-    assert!(matches!(ended, Err(Fatal::Gap { start: Position(5), applied: at }) if at == applied), "{ended:?}");
+    assert!(matches!(ended, Err(End::Gap { start: Position(5), applied: at }) if at == applied), "{ended:?}");
 }
 
 /// Waits until the proposer has `entries` entries in flight, and no command waiting to be sent.

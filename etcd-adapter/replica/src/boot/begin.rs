@@ -16,7 +16,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow};
 use etcd_state::mvcc::State;
 use futures::StreamExt;
 use journal_client::{Description, Error, ReadJournal, Registered, Tail, TailError};
@@ -28,6 +28,7 @@ use super::follow::SetAside;
 use super::load::{self, CheckpointError, Mismatch};
 use super::{CannotContinue, RELEASE_RETRY, RELEASE_TRIES, cluster_id, journal_key};
 use crate::boot::progress::{Loading, Progress, Step};
+use crate::end::End;
 use crate::env::{DataDirectory, Drive};
 use crate::process::store_space::StoreSpace;
 use crate::record::{Forked, Record};
@@ -71,7 +72,7 @@ pub struct Sources<'a> {
 
 impl Sources<'_> {
     /// Opens or fills a store. Returns it with the state that it holds.
-    pub async fn begin(&self) -> anyhow::Result<(Store, State)> {
+    pub async fn begin(&self) -> Result<(Store, State), End> {
         let record = self.data_directory.record().context("cannot read the record in the data directory")?;
         let (has_old, mut set_aside) = match record {
             Some(earlier) if !earlier.is_of(self.description) => (false, self.follow(earlier).await?),
@@ -90,7 +91,7 @@ impl Sources<'_> {
     }
 
     /// Fills a new store. `has_old` says that there is an unusable store, which the new one replaces.
-    async fn fill(&self, mut has_old: bool, set_aside: &mut Option<SetAside>) -> anyhow::Result<(Store, State)> {
+    async fn fill(&self, mut has_old: bool, set_aside: &mut Option<SetAside>) -> Result<(Store, State), End> {
         let place = self.data_directory.place();
         let mut unusable = Vec::new();
         for _ in 0..TRIES_MAX {
@@ -135,7 +136,7 @@ impl Sources<'_> {
                     }
                     let kept = self.data_directory.kept().join(", ");
                     let advice = if kept.is_empty() { kept } else { format!(" (to make room, move {kept} elsewhere)") };
-                    return Err(error).with_context(|| format!("cannot fill the store in {place}{advice}"));
+                    return Err(anyhow!(error).context(format!("cannot fill the store in {place}{advice}")).into());
                 }
                 Err(why) => {
                     tracing::error!("the checkpoint at {position} cannot be used: {why}");
@@ -149,12 +150,15 @@ impl Sources<'_> {
             "the journal begins at {start} and has {checkpoint}: nothing could fill the store in {place}, and nothing \
              was deleted"
         );
-        ensure!(!has_old, CannotContinue(format!("{why}; wait for another adapter's checkpoint, or {RESTORE}")));
-        bail!(why)
+        if has_old {
+            let why = format!("{why}; wait for another adapter's checkpoint, or {RESTORE}");
+            return Err(End::CannotContinue(CannotContinue(why)));
+        }
+        Err(End::Failed(anyhow!(why)))
     }
 
     /// Opens the local store, and checks that the adapter can follow the journal from the store's state.
-    async fn reopen(&self, record: Option<Record>) -> anyhow::Result<Local> {
+    async fn reopen(&self, record: Option<Record>) -> Result<Local, End> {
         let place = self.data_directory.place();
         let reading = self.open(|data_directory| {
             let store = data_directory.open()?;
@@ -168,8 +172,9 @@ impl Sources<'_> {
             Ok(None)
         });
         let was_ahead = record.as_ref().is_some_and(|record| record.is_ahead);
-        let refuse = |why: &dyn std::fmt::Display| -> anyhow::Result<Local> {
-            Err(CannotContinue(format!("the store in {place} cannot be used, because {why}: {RESTORE}")).into())
+        let refuse = |why: &dyn std::fmt::Display| -> Result<Local, End> {
+            let why = format!("the store in {place} cannot be used, because {why}: {RESTORE}");
+            Err(End::CannotContinue(CannotContinue(why)))
         };
         let why = match self.progress.follow(Step::Reading(place.clone()), reading).await {
             Ok(None) => return Ok(Local::Empty),
@@ -201,13 +206,13 @@ impl Sources<'_> {
                 }
                 error.to_string()
             }
-            Err(error) => return Err(error).with_context(|| format!("cannot open the store in {place}")),
+            Err(error) => return Err(anyhow!(error).context(format!("cannot open the store in {place}")).into()),
         };
         tracing::warn!("the store in {place} cannot be used, and will be rebuilt: {why}");
         Ok(Local::Unusable)
     }
 
-    async fn begin_at_the_first_entry(&self) -> anyhow::Result<(Store, State)> {
+    async fn begin_at_the_first_entry(&self) -> Result<(Store, State), End> {
         tracing::info!("beginning with the first entry of the journal");
         let store = self.open(|data_directory| {
             data_directory.discard()?;

@@ -25,6 +25,7 @@ use super::progress::{Progress, Step};
 use super::{data_directory, record_fork};
 use crate::Replica;
 use crate::config::{self, Config, Source};
+use crate::end::End;
 use crate::env::{Env, OwnCluster};
 use crate::metrics::Metrics;
 use crate::metrics::traffic::CountingConnector;
@@ -44,16 +45,8 @@ pub(super) const RESTORE: &str = "run `etcd-adapter recover` (see lost-majority.
 const IMPORT: &str = "move etcd's data into a journal with `etcd-adapter import`";
 
 /// The adapter cannot continue its cluster on this journal. The text says why, and what ends the trouble.
-#[derive(Debug, Clone, thiserror::Error)]
-#[error("{0}")]
+#[derive(Debug, Clone)]
 pub struct CannotContinue(pub String);
-
-/// The adapter must restart, because a replacement of its journal was published.
-#[derive(Debug, thiserror::Error)]
-#[error("the journal was replaced by generation {generation}")]
-pub struct Replaced {
-    pub generation: u64,
-}
 
 /// What an adapter knows about an earlier cluster.
 #[derive(Debug, Clone)]
@@ -239,7 +232,7 @@ impl Finder {
 
     /// Looks for a replacement whenever the journal of a running replica is closed or out of reach. Returns once there
     /// is one. If the nodes show that the journal will not come back, reports that in `progress`.
-    pub async fn replacement(self, replica: Arc<Replica>, record: Record, progress: Arc<Progress>) -> Replaced {
+    pub async fn replacement(self, replica: Arc<Replica>, record: Record, progress: Arc<Progress>) -> End {
         if let Finder::Given(_) = self {
             return std::future::pending().await;
         }
@@ -252,7 +245,7 @@ impl Finder {
             }
             let step = match self.latest(Some(&own)).await {
                 Ok(Found { description, .. }) if description.is_replacement_of(&own) => {
-                    return Replaced { generation: description.generation };
+                    return End::Replaced { generation: description.generation };
                 }
                 Ok(found) => {
                     past.admits(&found.description).map_or_else(|why| Step::Refused(why.0), |()| Step::Finding)

@@ -4,11 +4,12 @@
 //! under the record of its own journal. It is deleted only if another copy has all that it holds: the replacement, or,
 //! when space is short, the closed journal.
 
-use anyhow::Context;
+use anyhow::{Context, anyhow};
 use proto::Position;
 
 use super::begin::Sources;
 use super::find::check_continues;
+use crate::end::End;
 use crate::record::Record;
 
 /// A store that this start has set aside.
@@ -22,8 +23,8 @@ pub(super) struct SetAside {
 
 impl Sources<'_> {
     /// Sets aside the store of the journal in `earlier`, if it holds anything, and records the replacement.
-    pub(super) async fn follow(&self, earlier: Record) -> anyhow::Result<Option<SetAside>> {
-        check_continues(&earlier, self.description)?;
+    pub(super) async fn follow(&self, earlier: Record) -> Result<Option<SetAside>, End> {
+        check_continues(&earlier, self.description).map_err(End::CannotContinue)?;
         let place = self.data_directory.place();
         let origin = self.open(|data_directory| {
             let store = data_directory.open()?;
@@ -38,7 +39,7 @@ impl Sources<'_> {
             }
             Ok(Some(origin)) => (origin.journal == earlier.identity.key && !earlier.is_ahead).then_some(origin.entry),
             Err(error) if error.is_damage() => None,
-            Err(error) => return Err(error).with_context(|| format!("cannot open the store in {place}")),
+            Err(error) => return Err(anyhow!(error).context(format!("cannot open the store in {place}")).into()),
         };
         let kept = self.data_directory.set_aside(&earlier);
         let place = kept.with_context(|| format!("cannot set aside the store in {place}"))?;

@@ -21,6 +21,7 @@ use proto::Position;
 
 use crate::boot::progress::Progress;
 use crate::config::{Config, Source, request_bytes_max};
+use crate::end::End;
 use crate::env::{DataDirectory, Env, InMemory};
 use crate::failover::served::{self, ServedPosition, Writer};
 use crate::name::Identity;
@@ -31,7 +32,7 @@ use begin::Sources;
 pub use begin::{newest, tail_of};
 pub use directory::{Directory, is_data_directory, read_stopped};
 use etcd_state::mvcc::State;
-pub use find::{CannotContinue, Replaced};
+pub use find::CannotContinue;
 
 /// How many times to retry opening or deleting a store, and the pause between attempts. Retries are needed because the
 /// store's previous user may still hold it.
@@ -75,7 +76,7 @@ pub async fn boot(
     journal: &Arc<dyn ReadJournal>,
     description: &Description,
     progress: &Progress,
-) -> anyhow::Result<Boot> {
+) -> Result<Boot, End> {
     let (bytes, most) = (config.limits.request_bytes, request_bytes_max(description.entry_bytes_max));
     if bytes as u64 > most {
         // The proposer refuses each command that does not fit into an entry.

@@ -16,12 +16,13 @@ use journal_client::{Description, Journal, ReadJournal, Tail};
 use proto::{Position, Trouble};
 use tokio::time::{Instant, sleep};
 
-use crate::apply::{Applier, Fatal, JournalSource};
+use crate::apply::{Applier, JournalSource};
 use crate::boot::generation;
 use crate::boot::progress::{Progress, Replay, Step};
 use crate::boot::{self, Boot, tail_of};
 use crate::config::Config;
 use crate::divergence::history::{Dispute, Evidence};
+use crate::end::End;
 use crate::env::{Drive, Env, WallClock, Worker};
 use crate::metrics::Metrics;
 use crate::process::store_space::StoreSpace;
@@ -59,7 +60,7 @@ pub async fn replay(
     metrics: Arc<Metrics>,
     progress: &Progress,
     worker: &Worker,
-) -> anyhow::Result<ReplayedReplica> {
+) -> Result<ReplayedReplica, End> {
     let entries: Arc<dyn ReadJournal> = match env.drive {
         Drive::Threads => Arc::new(JournalSource::new(journal.clone())),
         Drive::Tasks => journal.clone(),
@@ -94,7 +95,7 @@ pub async fn replay(
                 boot::drop_store(config, env, &*journal).await?;
             }
             // The journal was trimmed up to a newer checkpoint, which the next attempt loads.
-            Err(error) if matches!(error.downcast_ref(), Some(Fatal::Gap { .. })) && gaps < GAPS_MAX => {
+            Err(error @ End::Gap { .. }) if gaps < GAPS_MAX => {
                 tracing::warn!("the replay begins anew: {error}");
                 gaps += 1;
             }
@@ -124,7 +125,8 @@ pub async fn replay_once(
     history: &Description,
 ) -> anyhow::Result<(Store, State, Findings)> {
     let description = journal.describe().await?;
-    let Boot { store, state, .. } = boot::boot(config, env, &journal, &description, &Progress::default()).await?;
+    let booted = boot::boot(config, env, &journal, &description, &Progress::default()).await;
+    let Boot { store, state, .. } = booted.map_err(End::into_error)?;
     let from = state.applied();
     let mut applier = Applier::new(state, store.clone(), boot::journal_key(&description), env.drive);
     applier.check_against(history);
@@ -134,7 +136,8 @@ pub async fn replay_once(
     let (entries, worker): (Arc<dyn ReadJournal>, _) =
         (Arc::new(JournalSource::new(journal)), Worker::begin(env.drive, "apply")?);
     let step = Step::Replaying(Arc::new(Replay::new(&applier, target)));
-    let applier = Progress::default().follow(step, catch_up(applier, &entries, target, &worker)).await?;
+    let applier = Progress::default().follow(step, catch_up(applier, &entries, target, &worker)).await;
+    let applier = applier.map_err(End::into_error)?;
     check_level(&applier)?;
     if let Some(position) = applier.foreign_entry() {
         bail!("the entry at {position} belongs to another history, because its producer never existed in this one");
@@ -156,7 +159,7 @@ async fn enter_generation(
     journal: &Arc<dyn Journal>,
     entries: &Arc<dyn ReadJournal>,
     worker: &Worker,
-) -> anyhow::Result<(Applier, Tail)> {
+) -> Result<(Applier, Tail), End> {
     while applier.view.with_state(State::generation) < generation {
         tracing::info!(generation, "the journal was restored: the revision is raised, and clients list anew");
         if !generation::begin(generation, applier.view.revision(), clock.now_ms(), &**journal).await {
@@ -179,7 +182,7 @@ async fn catch_up_until_undisputed(
     entries: &Arc<dyn ReadJournal>,
     progress: &Progress,
     worker: &Worker,
-) -> anyhow::Result<Result<(Applier, Tail), Dispute>> {
+) -> Result<Result<(Applier, Tail), Dispute>, End> {
     let mut tail = tail_of(&**journal).await;
     let replay = Arc::new(Replay::new(&applier, tail.tail));
     let is_behind = replay.left() > 0;
@@ -230,10 +233,10 @@ async fn catch_up(
     entries: &Arc<dyn ReadJournal>,
     target: Position,
     worker: &Worker,
-) -> anyhow::Result<Applier> {
+) -> Result<Applier, End> {
     let entries = entries.clone();
     let caught_up = worker.spawn(async move { applier.catch_up(&*entries, target).await.map(|()| applier) });
-    Ok(caught_up.await.context("apply ended unexpectedly")??)
+    caught_up.await.context("apply ended unexpectedly")?
 }
 
 fn check_level(applier: &Applier) -> anyhow::Result<()> {

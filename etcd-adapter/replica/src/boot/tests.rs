@@ -80,7 +80,7 @@ async fn begin(
     data_directory: Arc<dyn DataDirectory>,
     journal: &MemoryJournal,
     description: &Description,
-) -> anyhow::Result<(Store, State)> {
+) -> Result<(Store, State), End> {
     let (journal, progress): (Arc<dyn ReadJournal>, _) = (Arc::new(journal.clone()), Progress::default());
     let (drive, served, store_space) = (Drive::Tasks, Position::NONE, None);
     Sources { journal: &journal, description, data_directory, drive, progress: &progress, served, store_space }

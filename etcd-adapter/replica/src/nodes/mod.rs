@@ -35,8 +35,8 @@ use proto::{JournalId, NodeId, Position};
 use tokio::time::{Instant, sleep};
 
 use crate::Replica;
-use crate::apply::Fatal;
 use crate::config::{Config, OwnNode, Source};
+use crate::end::End;
 use crate::env::Env;
 use crate::view::View;
 use roster::{Roster, Step};
@@ -94,7 +94,7 @@ impl Nodes {
 
     /// Prepares the node's part of the adapter's `Hello`, and adds the node to the journal if its member is new. Fails
     /// if the member list has no place for this node, and changes nothing then.
-    pub async fn enter(&self, own: OwnNode, config: &Config, view: &View) -> anyhow::Result<HelloNode> {
+    pub async fn enter(&self, own: OwnNode, config: &Config, view: &View) -> Result<HelloNode, End> {
         if view.with_state(|state| state.member_of(&config.name, Some(own.id)).is_some()) {
             return Ok(HelloNode { id: own.id, founders: Vec::new() });
         }
@@ -108,7 +108,7 @@ impl Nodes {
                     match view.with_state(|state| state.member_for(&hello_of(config, &node))) {
                         // A restore has dropped the record. Like a plain adapter, this one lists itself again.
                         Err(Refusal::HelloNotAdded) if own.is_retiring => node.founders.push((own.id, url.clone())),
-                        Err(refusal) => return Err(Fatal::of_hello(refusal).into()),
+                        Err(refusal) => return Err(End::of_hello(refusal)),
                         Ok(_) => {}
                     }
                     match roster.to_join(own.id, address) {

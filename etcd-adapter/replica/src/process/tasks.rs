@@ -3,9 +3,11 @@
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use crate::end::End;
+
 /// Dropping the set aborts its tasks.
 pub struct Tasks {
-    set: JoinSet<anyhow::Result<()>>,
+    set: JoinSet<Result<(), End>>,
     /// Cancelled when the tasks must end.
     stop: CancellationToken,
 }
@@ -16,7 +18,7 @@ impl Tasks {
     }
 
     /// Runs a task that ends by itself at shutdown.
-    pub fn spawn(&mut self, task: impl Future<Output = anyhow::Result<()>> + Send + 'static) {
+    pub fn spawn(&mut self, task: impl Future<Output = Result<(), End>> + Send + 'static) {
         self.set.spawn(task);
     }
 
@@ -30,12 +32,12 @@ impl Tasks {
     }
 
     /// Waits until a task fails. Ignores tasks that end without an error.
-    pub async fn first_failure(&mut self) -> anyhow::Error {
+    pub async fn first_failure(&mut self) -> End {
         loop {
             match self.set.join_next().await {
                 Some(Ok(Ok(()))) => {}
                 Some(Ok(Err(error))) => return error,
-                Some(Err(error)) => return anyhow::Error::new(error).context("a task ended unexpectedly"),
+                Some(Err(error)) => return End::Failed(anyhow::Error::new(error).context("a task ended unexpectedly")),
                 None => std::future::pending::<()>().await,
             }
         }

@@ -34,7 +34,7 @@ use queues::{Offered, Queues};
 pub(crate) use shares::PARTITION_BYTES_MAX;
 pub use shares::Share;
 use task::BATCH_BYTES_MAX;
-pub use task::{EndReason, Proposals, SelfDescription};
+pub use task::{Proposals, SelfDescription};
 use users::Users;
 
 use crate::partitions::{Write, writes};

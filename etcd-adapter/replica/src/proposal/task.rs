@@ -21,6 +21,7 @@ use super::users::Users;
 use super::{
     Inbox, ProposeError, Proposer, QUEUED_BYTES_MAX, REQUEST_MEMORY_PER_QUEUES, Shared, WAITING_BYTES_MAX, is_urgent,
 };
+use crate::end::End;
 use crate::metrics::Metrics;
 use crate::name::Identity;
 use crate::partitions::{Growth, Quotas};
@@ -80,15 +81,6 @@ pub struct Proposals {
     out_of_space_logged: Option<Instant>,
 }
 
-/// Why the task ended by itself.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum EndReason {
-    #[error("another process has this adapter's name: each needs its own --name")]
-    Replaced,
-    #[error("this adapter's entry {seq} at position {position} was skipped, although no earlier one is missing")]
-    Contradiction { seq: u64, position: Position },
-}
-
 /// Why a stream ended, and what must happen next.
 enum Break {
     /// Send the unresolved entries again on another stream.
@@ -97,7 +89,13 @@ enum Break {
     OutOfSpace,
     /// Send a new `Hello` first.
     NeedsHello,
-    Fatal(EndReason),
+    Fatal(End),
+}
+
+fn contradiction(seq: u64, position: Position) -> End {
+    End::Failed(anyhow::anyhow!(
+        "this adapter's entry {seq} at position {position} was skipped, although no earlier one is missing"
+    ))
 }
 
 impl Proposals {
@@ -198,7 +196,7 @@ impl Proposals {
     }
 
     /// Sends entries until `stop` is cancelled, or until this process must not send any more.
-    pub async fn run(mut self, stop: CancellationToken) -> Result<(), EndReason> {
+    pub async fn run(mut self, stop: CancellationToken) -> Result<(), End> {
         let ended = stop.clone().run_until_cancelled(self.run_stream()).await;
         Proposer { shared: self.shared }.stop();
         match ended {
@@ -207,7 +205,7 @@ impl Proposals {
         }
     }
 
-    async fn run_stream(&mut self) -> EndReason {
+    async fn run_stream(&mut self) -> End {
         let mut backoff = Backoff::CALL;
         loop {
             let appender = match self.journal.appender().await {
@@ -291,7 +289,7 @@ impl Proposals {
                             if first
                                 && let Action::Contradiction { .. } = self.shared.outbox.lock().acknowledge(seq, position)
                             {
-                                return Break::Fatal(EndReason::Contradiction { seq, position });
+                                return Break::Fatal(contradiction(seq, position));
                             }
                         }
                         Err(AppendError::Rejected(refusal)) if matches!(refusal.reason, Reason::OutOfSpace | Reason::Quota) => {
@@ -344,8 +342,8 @@ impl Proposals {
         let action = self.shared.inbox.lock().action.take()?;
         match action {
             Action::None => None,
-            Action::Replaced => Some(Break::Fatal(EndReason::Replaced)),
-            Action::Contradiction { seq, position } => Some(Break::Fatal(EndReason::Contradiction { seq, position })),
+            Action::Replaced => Some(Break::Fatal(End::NameTaken)),
+            Action::Contradiction { seq, position } => Some(Break::Fatal(contradiction(seq, position))),
             Action::NeedsHello => Some(Break::NeedsHello),
             Action::Started => {
                 self.hello = None;

@@ -17,6 +17,7 @@ use crate::front::listen::{OpenListeners, Role};
 use crate::supervisor::{self, Inside, Link, Order, Report};
 use anyhow::Context;
 use etcd_replica::config::{Config, Url};
+use etcd_replica::end::End;
 use etcd_replica::env::Env;
 use etcd_replica::failover::supervisor_stats::NOTES;
 use etcd_replica::process::liveness::{self, Liveness};
@@ -38,7 +39,7 @@ const ORDERS_MAX: usize = 4;
 const LONG_APPLY: Duration = Duration::from_secs(1);
 
 /// Runs the adapter until the supervisor stops it.
-pub async fn run(config: Config, env: Env) -> anyhow::Result<()> {
+pub async fn run(config: Config, env: Env) -> Result<(), End> {
     // The kernel kills this process when the supervisor dies, even if this process hangs. If the supervisor died before
     // this call, this process finds the link to the supervisor closed instead.
     set_parent_process_death_signal(Some(Signal::KILL))?;
@@ -157,7 +158,7 @@ struct AdapterProcess {
 impl AdapterProcess {
     /// Runs one adapter. Returns true if the adapter's store must be rebuilt. This process must then start a new
     /// adapter, which replays the journal. Returns false if the supervisor stopped the adapter.
-    async fn run_adapter(&mut self, config: &Config, sockets: &[(OwnedFd, Url, Role)]) -> anyhow::Result<bool> {
+    async fn run_adapter(&mut self, config: &Config, sockets: &[(OwnedFd, Url, Role)]) -> Result<bool, End> {
         let listeners: io::Result<OpenListeners> = sockets
             .iter()
             .map(|(socket, url, role)| ClientListener::inherited(socket.try_clone()?, url.clone(), *role))
@@ -171,9 +172,9 @@ impl AdapterProcess {
             let order = tokio::select! {
                 biased;
                 order = self.orders.recv() => order.context("the supervisor is gone")?,
-                error = adapter.failed() => {
+                end = adapter.failed() => {
                     self.status.change(|state| (state.accepts, state.adapter) = (false, None));
-                    adapter.replace_store(config, error).await?;
+                    adapter.replace_store(config, end).await?;
                     return Ok(true);
                 }
             };
@@ -210,10 +211,7 @@ impl AdapterProcess {
     }
 
     /// Waits until the adapter can serve clients. Returns `None` if the supervisor stops the process first.
-    async fn begin(
-        &mut self,
-        starting: impl Future<Output = anyhow::Result<Adapter>>,
-    ) -> anyhow::Result<Option<Adapter>> {
+    async fn begin(&mut self, starting: impl Future<Output = Result<Adapter, End>>) -> Result<Option<Adapter>, End> {
         let mut starting = pin!(starting);
         loop {
             tokio::select! {

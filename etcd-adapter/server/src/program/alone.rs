@@ -2,11 +2,12 @@
 
 use crate::adapter::Adapter;
 use etcd_replica::config::Config;
+use etcd_replica::end::End;
 use etcd_replica::env::Env;
 use journal_service::service_manager::ServiceManager;
 use tokio::signal::unix::{SignalKind, signal};
 
-pub async fn run(config: Config) -> anyhow::Result<()> {
+pub async fn run(config: Config) -> Result<(), End> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let manager = ServiceManager(config.notify_socket.clone());
@@ -26,10 +27,10 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
             biased;
             _ = terminate.recv() => None,
             _ = interrupt.recv() => None,
-            error = adapter.failed() => Some(error),
+            end = adapter.failed() => Some(end),
         };
         match failed {
-            Some(error) => adapter.replace_store(&config, error).await?,
+            Some(end) => adapter.replace_store(&config, end).await?,
             None => {
                 tracing::info!("stop requested, shutting down");
                 manager.stopping();

@@ -10,10 +10,10 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
-use crate::adapter::is_for_good;
 use crate::supervisor::{self, Launch, SupervisorError};
 use clap::ArgMatches;
 use etcd_replica::config::{Config, Source, VERSION};
+use etcd_replica::end::End;
 use journal_service::command_line::RELEASE;
 use journal_service::log::Log;
 use journal_service::stderr;
@@ -124,7 +124,8 @@ fn code_of_supervisor(error: &SupervisorError) -> ExitCode {
     }
 }
 
-pub fn code_of(error: &anyhow::Error) -> ExitCode {
-    tracing::error!("the adapter exits with an error: {error:#}");
-    if is_for_good(error) { ExitCode::from(supervisor::FOR_GOOD) } else { ExitCode::FAILURE }
+/// Logs why an adapter has ended, and chooses the exit code of its process.
+pub fn code_of(end: &End) -> ExitCode {
+    tracing::error!("the adapter exits with an error: {end:#}");
+    if end.is_for_good() { ExitCode::from(supervisor::FOR_GOOD) } else { ExitCode::FAILURE }
 }

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use etcd_replica::config::Config;
+use etcd_replica::end::End;
 use etcd_server::adapter::Adapter;
 use journal_client::{Journal, MemoryJournal};
 use local_cluster::{PATIENCE, eventually};
@@ -58,7 +59,7 @@ impl Replica {
         self.page("/readyz").await.starts_with("HTTP/1.1 200")
     }
 
-    async fn failed(&mut self) -> anyhow::Error {
+    async fn failed(&mut self) -> End {
         let failed = tokio::time::timeout(PATIENCE, self.adapter.failed()).await;
         let error = failed.expect("the divergence must be detected");
         assert!(error.to_string().contains("differs from that of other adapters"), "{error}");

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etcd_replica::config::Config;
-use etcd_server::adapter::{Adapter, is_for_good};
+use etcd_replica::end::End;
+use etcd_server::adapter::Adapter;
 use journal_client::{Fate, Journal, MemoryJournal, Reason};
 use local_cluster::{PATIENCE, eventually};
 use proto::etcd::kv_client::KvClient;
@@ -30,7 +31,7 @@ fn config(name: &str, flags: &[&str]) -> Config {
     Config { forget_after: Duration::from_secs(1), ..config }
 }
 
-async fn try_to_start(journal: &MemoryJournal, name: &str) -> anyhow::Result<Adapter> {
+async fn try_to_start(journal: &MemoryJournal, name: &str) -> Result<Adapter, End> {
     let config = config(name, &[]);
     Adapter::start_on(config, Some(Arc::new(journal.clone()))).await
 }
@@ -140,7 +141,7 @@ async fn srv_7_a_name_in_use_is_refused() {
     let journal = journal();
     let (first, channel) = start(&journal, "same").await;
     let refused = try_to_start(&journal, "same").await.map(drop).unwrap_err();
-    assert!(is_for_good(&refused) && refused.to_string().contains("another adapter runs under the name `same`"));
+    assert!(refused.is_for_good() && refused.to_string().contains("another adapter runs under the name `same`"));
     KvClient::new(channel).put(PutRequest { key: bytes("a"), ..Default::default() }).await.unwrap();
     first.shutdown().await;
     let (_second, channel) = start(&journal, "same").await;

@@ -27,7 +27,8 @@ fn replacement(old: &Description, position: u64) -> Description {
 
 async fn refusal(directory: Arc<dyn DataDirectory>, journal: &MemoryJournal, description: &Description) -> String {
     let error = begin(directory, journal, description).await.map(drop).unwrap_err();
-    error.downcast::<CannotContinue>().unwrap().0
+    let End::CannotContinue(why) = error else { panic!("the start was not refused: {error:#}") };
+    why.0
 }
 
 #[tokio::test]
