@@ -41,6 +41,13 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 /// Exit code of `compare` for too little data, and of `recover` and `undelete` for a plan that needs `--yes`.
 const UNDECIDED: u8 = 3;
 
+/// How a command has ended that has not failed.
+enum Conclusion {
+    Done,
+    /// The command exits with [`UNDECIDED`], and prints this reason.
+    Undecided(&'static str),
+}
+
 /// The log filter of commands: warnings, and the progress of a replay.
 const COMMAND_LOG: &str = "warn,etcd_replica::boot::progress=info";
 
@@ -120,16 +127,21 @@ fn main() -> ExitCode {
     let Some(name) = matches.subcommand_name() else { return program::main(&matches, args, is_child) };
     let done = start(Command::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()));
     stderr::flush();
-    let Err(error) = done else { return ExitCode::SUCCESS };
-    eprintln!("etcd-adapter {name}: {error:#}");
-    if error.is::<compare::Undecided>() || error.is::<recover::Planned>() || error.is::<undelete::Planned>() {
-        return ExitCode::from(UNDECIDED);
+    match done {
+        Ok(Conclusion::Done) => ExitCode::SUCCESS,
+        Ok(Conclusion::Undecided(why)) => {
+            eprintln!("etcd-adapter {name}: {why}");
+            ExitCode::from(UNDECIDED)
+        }
+        Err(error) => {
+            eprintln!("etcd-adapter {name}: {error:#}");
+            if error.is::<LoadError>() { ExitCode::from(USAGE) } else { ExitCode::FAILURE }
+        }
     }
-    if error.is::<LoadError>() { ExitCode::from(USAGE) } else { ExitCode::FAILURE }
 }
 
 /// Starts logging and a runtime, and runs a subcommand.
-fn start(command: Command) -> anyhow::Result<()> {
+fn start(command: Command) -> anyhow::Result<Conclusion> {
     let is_server = matches!(command, Command::Archive(archive::Command::Run(_) | archive::Command::Serve(_)));
     let level = std::env::var("RUST_LOG").unwrap_or_else(|_| if is_server { "info" } else { COMMAND_LOG }.into());
     let (process, json) = match &command {
@@ -142,21 +154,22 @@ fn start(command: Command) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Runtime::new().context("cannot start the async runtime")?;
     let done = runtime.block_on(async {
         match command {
-            Command::Status(args) => status::run(args).await,
-            Command::Import(args) => import::run(args).await,
-            Command::Restore(args) => restore::run(args).await,
-            Command::Recover(args) => recover::run(args).await,
-            Command::History(args) => history::run(args).await,
-            Command::Undelete(args) => undelete::run(args).await,
-            Command::Archive(command) => archive::run(command).await,
-            Command::Rehearse(args) => rehearse::run(args).await,
-            Command::Compare(args) => compare::run(args).await,
-            Command::RaiseLevel(args) => level::raise(args).await,
-            Command::Partitions(args) => capacity::partitions::run(args).await,
-            Command::Tier(args) => capacity::tier::run(args).await,
-            Command::Usage(args) => usage::run(args).await,
-            Command::Hash(args) => hash::run(args).await,
+            Command::Status(args) => status::run(args).await?,
+            Command::Import(args) => import::run(args).await?,
+            Command::Restore(args) => restore::run(args).await?,
+            Command::Recover(args) => return recover::run(args).await,
+            Command::History(args) => history::run(args).await?,
+            Command::Undelete(args) => return undelete::run(args).await,
+            Command::Archive(command) => archive::run(command).await?,
+            Command::Rehearse(args) => rehearse::run(args).await?,
+            Command::Compare(args) => return compare::run(args).await,
+            Command::RaiseLevel(args) => level::raise(args).await?,
+            Command::Partitions(args) => capacity::partitions::run(args).await?,
+            Command::Tier(args) => capacity::tier::run(args).await?,
+            Command::Usage(args) => usage::run(args).await?,
+            Command::Hash(args) => hash::run(args).await?,
         }
+        Ok(Conclusion::Done)
     });
     runtime.shutdown_background();
     done

@@ -25,6 +25,7 @@ use journal_server::api::stopped_journal;
 use journal_service::values::duration;
 use tokio::process::Command;
 
+use crate::Conclusion;
 use crate::archive::connect;
 use crate::flags::{JournalFlags, Work};
 use crate::import;
@@ -104,19 +105,7 @@ fn command(text: &str) -> Result<String, &'static str> {
     Ok(text.to_owned())
 }
 
-/// The cluster does not work, and the plan was only printed.
-#[derive(Debug)]
-pub struct Planned;
-
-impl std::fmt::Display for Planned {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("nothing was changed: to carry out this plan, run the same command with --yes")
-    }
-}
-
-impl std::error::Error for Planned {}
-
-pub async fn run(Args { places, yes, gone, continues, flags, work, journal }: Args) -> anyhow::Result<()> {
+pub async fn run(Args { places, yes, gone, continues, flags, work, journal }: Args) -> anyhow::Result<Conclusion> {
     let places: Vec<String> = places.into_iter().flat_map(place::parts).collect();
     let (journal, hints) = locate(&journal, &installed(&places))?;
     let recoverer = flags.recoverer(&journal, work.clone(), false)?;
@@ -136,10 +125,13 @@ pub async fn run(Args { places, yes, gone, continues, flags, work, journal }: Ar
             }
         }
         Outcome::Unserved => bail!("the journal works, but no adapter runs on it yet: start the adapters"),
-        Outcome::Planned => bail!(Planned),
+        Outcome::Planned => {
+            let why = "nothing was changed: to carry out this plan, run the same command with --yes";
+            return Ok(Conclusion::Undecided(why));
+        }
         Outcome::Members => bail!("nothing was changed: on members, take these steps yourself (lost-majority.md)"),
     }
-    Ok(())
+    Ok(Conclusion::Done)
 }
 
 /// Adds a PLACE to the copies. Returns the directory that holds its temporary copy, if it needs one.

@@ -11,6 +11,7 @@ use journal_client::ReadJournal;
 use journal_service::values::duration;
 use tokio::time::sleep;
 
+use crate::Conclusion;
 use crate::archive::connect;
 use crate::capacity::client::Connection;
 use crate::history::{Scope, describe, undelete_command, usage};
@@ -57,24 +58,12 @@ pub struct Args {
     connection: Connection,
 }
 
-/// There are keys to write, and the plan was only printed.
-#[derive(Debug)]
-pub struct Planned;
-
-impl std::fmt::Display for Planned {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("this was a dry run, and nothing was changed")
-    }
-}
-
-impl std::error::Error for Planned {}
-
-pub async fn run(args: Args) -> anyhow::Result<()> {
+pub async fn run(args: Args) -> anyhow::Result<Conclusion> {
     until_stopped(args.undelete()).await?.context("interrupted: run this command again")?
 }
 
 impl Args {
-    async fn undelete(&self) -> anyhow::Result<()> {
+    async fn undelete(&self) -> anyhow::Result<Conclusion> {
         let (selection, moment) = self.check_flags()?;
         let source = self.scope.open(moment.unwrap_or(Moment::Newest)).await?;
         self.check_target(&source).await?;
@@ -91,7 +80,7 @@ impl Args {
         let planned = plan.writes().count();
         if !self.yes && planned > 0 {
             println!("To carry this out: {command}");
-            bail!(Planned);
+            return Ok(Conclusion::Undecided("this was a dry run, and nothing was changed"));
         }
         let mut done = Done::default();
         // A dry run gets here only with a plan that has no writes.
@@ -120,7 +109,7 @@ impl Args {
         } else {
             println!("There is nothing to write. `etcd-adapter history` shows whether another moment has more.");
         }
-        Ok(())
+        Ok(Conclusion::Done)
     }
 
     async fn check(&self, undelete: &Undelete, done: &mut Done) -> anyhow::Result<()> {

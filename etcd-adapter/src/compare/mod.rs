@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep};
 use self::judge::{Round, Verdict, WINDOWS, judge};
 use self::requests::Requests;
 use self::sample::Sample;
+use crate::Conclusion;
 use crate::ask::Certificates;
 use crate::rescue::Access;
 
@@ -58,19 +59,7 @@ pub struct Args {
     access: Access,
 }
 
-/// The error for the verdict "too little data", which has an exit code of its own.
-#[derive(Debug)]
-pub struct Undecided;
-
-impl std::fmt::Display for Undecided {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("the canary could not be judged")
-    }
-}
-
-impl std::error::Error for Undecided {}
-
-pub async fn run(Args { canary, baseline, length, client, before, check, access }: Args) -> anyhow::Result<()> {
+pub async fn run(Args { canary, baseline, length, client, before, check, access }: Args) -> anyhow::Result<Conclusion> {
     // An address without a scheme means plain HTTP, because the certificates are usually meant for the client port.
     let url =
         |url: &String| if url.contains("://") { url.trim_end_matches('/').into() } else { format!("http://{url}") };
@@ -84,7 +73,8 @@ pub async fn run(Args { canary, baseline, length, client, before, check, access 
     let client = client.or(host.map(|host| format!("{host}:2379"))).context("--canary is no URL").map_err(invalid)?;
     let requests = Requests::new(&access, client);
     if check {
-        return requests.send().await;
+        requests.send().await?;
+        return Ok(Conclusion::Done);
     }
     let read =
         |file: PathBuf| std::fs::read_to_string(&file).with_context(|| format!("cannot read {}", file.display()));
@@ -119,9 +109,11 @@ pub async fn run(Args { canary, baseline, length, client, before, check, access 
     };
     table.iter().for_each(|line| println!("{line}"));
     println!("{verdict}");
-    ensure!(!matches!(verdict, Verdict::TooLittleData(_)), Undecided);
+    if matches!(verdict, Verdict::TooLittleData(_)) {
+        return Ok(Conclusion::Undecided("the canary could not be judged"));
+    }
     ensure!(verdict == Verdict::Pass, "the canary is worse");
-    Ok(())
+    Ok(Conclusion::Done)
 }
 
 /// The seconds that `/readyz` takes. An adapter does a linearizable read for it.
