@@ -20,6 +20,7 @@ use journal_client::Journal;
 use proto::Position;
 use tokio::time::{sleep, timeout};
 
+use crate::apply::RETRY;
 use crate::end::End;
 use etcd_state::command::{self, Command};
 
@@ -30,7 +31,6 @@ const SILENT_MAX: Duration = Duration::from_millis(3500);
 /// Longest wait for the journal to report its term. Without an answer the name stays taken, because the holder's
 /// silence proves nothing while the journal is unreachable.
 const ANSWER_MAX: Duration = Duration::from_millis(500);
-const RETRY: Duration = Duration::from_millis(100);
 
 /// A random number that identifies a data directory. It is drawn when the directory is first used. The chance that two
 /// directories get the same identity is one in four billion.

@@ -62,7 +62,7 @@ const BATCH_BYTES_MAX: usize = 8 << 20;
 /// keys. A step of this size takes about a millisecond.
 const STEP_KEYS: usize = 1000;
 /// Pause between attempts to read the tail.
-const RETRY: Duration = Duration::from_millis(100);
+pub(crate) const RETRY: Duration = Duration::from_millis(100);
 /// If a tail stream delivers no entry for this long although the journal has more entries, apply opens a new stream.
 const STARVED_AFTER: Duration = Duration::from_secs(2);
 

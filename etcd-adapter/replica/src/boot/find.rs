@@ -22,7 +22,7 @@ use proto::{Mark, Position, Trouble};
 use tokio::time::sleep;
 
 use super::progress::{Progress, Step};
-use super::{data_directory, record_fork};
+use super::{LOOK_EVERY, data_directory, record_fork};
 use crate::Replica;
 use crate::config::{self, Config, Source};
 use crate::end::End;
@@ -31,9 +31,6 @@ use crate::metrics::Metrics;
 use crate::metrics::traffic::CountingConnector;
 use crate::record::{Forked, Record};
 
-/// Interval between two searches for a replacement while the journal is lost, and between two checks during a start
-/// that the journal still answers.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Time limit for finding out whether a journal has entries.
 const READ_MAX: Duration = Duration::from_secs(10);
 /// Maximum size in bytes of an entry of an ephemeral journal: the highest `entry-max` of a node.

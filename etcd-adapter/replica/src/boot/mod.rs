@@ -34,6 +34,9 @@ pub use directory::{Directory, is_data_directory, read_stopped};
 use etcd_state::mvcc::State;
 pub use find::CannotContinue;
 
+/// Interval at which an adapter looks again for what it waits for: a replacement of its journal, the end of a dispute,
+/// or the entry that raises the revision. A start checks at the same interval that its journal still answers.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// How many times to retry opening or deleting a store, and the pause between attempts. Retries are needed because the
 /// store's previous user may still hold it.
 const RELEASE_TRIES: u32 = 50;

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 use crate::apply::{Applier, JournalSource};
 use crate::boot::generation;
 use crate::boot::progress::{Progress, Replay, Step};
-use crate::boot::{self, Boot, tail_of};
+use crate::boot::{self, Boot, LOOK_EVERY, tail_of};
 use crate::config::Config;
 use crate::divergence::history::{Dispute, Evidence};
 use crate::end::End;
@@ -31,12 +31,8 @@ use etcd_state::mvcc::State;
 
 /// Maximum number of times that a replay restarts because the journal was trimmed past the replay's position.
 const GAPS_MAX: u32 = 5;
-/// Interval between two checks whether other adapters have come to agree with a disputed replay.
-const DISPUTED_EVERY: Duration = Duration::from_secs(1);
 /// Interval between two log lines about a disputed replay.
 const DISPUTED_LOG_EVERY: Duration = Duration::from_secs(60);
-/// Pause after a failed attempt to append the entry that raises the revision of a restored journal.
-const RESTORED_AGAIN: Duration = Duration::from_secs(1);
 
 /// A replica that has applied everything that the journal held when the replay began.
 pub struct ReplayedReplica {
@@ -163,7 +159,7 @@ async fn enter_generation(
     while applier.view.with_state(State::generation) < generation {
         tracing::info!(generation, "the journal was restored: the revision is raised, and clients list anew");
         if !generation::begin(generation, applier.view.revision(), clock.now_ms(), &**journal).await {
-            sleep(RESTORED_AGAIN).await;
+            sleep(LOOK_EVERY).await;
         }
         tail = tail_of(&**journal).await;
         applier = catch_up(applier, entries, tail.tail, worker).await?;
@@ -219,7 +215,7 @@ async fn catch_up_until_undisputed(
             logged = Some(Instant::now());
         }
         // Keep applying, because other adapters may soon report the same state, which ends the dispute.
-        sleep(DISPUTED_EVERY).await;
+        sleep(LOOK_EVERY).await;
         tail = tail_of(&**journal).await;
         applier = catch_up(applier, entries, tail.tail, worker).await?;
         check_level(&applier)?;
