@@ -21,7 +21,7 @@ DIR ?= $(CURDIR)/data
 # Flags for `local-cluster`, as in: make run ARGS="--nodes 5 --base-port 7400"
 ARGS ?=
 # The profile of the tests that run a real Kubernetes. Cargo.toml explains it.
-OPTIMISED = --workspace --locked --profile optimised
+OPTIMISED = --workspace --locked --profile optimised --features jemalloc
 
 # A comment with two signs lists its command here, and one with three signs lists it only in `make more`.
 help:
@@ -59,7 +59,7 @@ test-all: ## what CI runs: also lints, long tests, and other people's programs, 
 
 release: prepare ## build the optimised programs for this machine, to measure them
 	@echo "==> building the optimised programs in $(TARGET)/release"
-	@$(CARGO) build --release --locked --package journal-server --package etcd-adapter
+	@$(CARGO) build --release --locked --features jemalloc
 	@ln -f "$(TARGET)/release/etcd-adapter" "$(TARGET)/release/etcd"
 
 dist: ## build a release into dist: archives, packages, images, chart (settings: .ci/dist/common)
@@ -93,7 +93,7 @@ figures: release ### measure every figure, against etcd on the same disk
 test-kubernetes: prepare ### Kubernetes' own control plane on adapters (needs Go; the first build takes minutes)
 	@chaos/peers/kubernetes/build >/dev/null
 	@$(CARGO) build $(OPTIMISED) --bins --test kubernetes
-	@$(CARGO) test $(OPTIMISED) --test kubernetes -- --include-ignored --test-threads=1 --nocapture
+	@PROGRAMS_ARE_BUILT=1 $(CARGO) test $(OPTIMISED) --test kubernetes -- --include-ignored --test-threads=1 --nocapture
 	@$(MAKE) --no-print-directory test-machines
 
 test-machines: ### its last part: installs the release in dist on kubeadm clusters (needs root, and `make dist` first)

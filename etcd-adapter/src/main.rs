@@ -35,6 +35,7 @@ use journal_service::command_line::{completions, print_completions};
 use journal_service::log::Log;
 use journal_service::stderr;
 
+#[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 

@@ -17,12 +17,14 @@ use journal_service::service_manager::ServiceManager;
 use journal_service::stderr;
 use tokio::signal::unix::{SignalKind, signal};
 
+#[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// The allocator's settings. After a burst of load, a background thread of the allocator returns the freed memory to
 /// the system within a second or so. Without that thread, jemalloc returns memory only during allocator calls, and an
 /// idle node makes none.
+#[cfg(feature = "jemalloc")]
 #[allow(unsafe_code)]
 mod allocator {
     use std::ffi::{CStr, c_char};
