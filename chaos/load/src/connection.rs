@@ -9,10 +9,10 @@ use std::io::{self, Read, Write};
 use std::net::SocketAddr;
 
 use anyhow::{Context, bail, ensure};
-use etcd_http2::hpack::Decoder;
 use mio::net::TcpStream;
 
 use super::headers::{Encoder, Ending};
+use super::hpack::Decoder;
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const FRAME_HEADER_BYTES: usize = 9;

@@ -1,7 +1,7 @@
 //! The subset of HPACK that a load client needs. Request headers shrink to a few bytes after the first request. From
 //! response headers, only the status of the call is read.
 
-use etcd_http2::hpack::{BadBlock, Decoder, STATIC, write_integer, write_text};
+use super::hpack::{BadBlock, Decoder, STATIC, write_integer, write_text};
 
 const PATH: usize = 4;
 const AUTHORITY: usize = 1;

@@ -7,8 +7,8 @@ use std::io::Write;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use etcd_http2::frame::{self, PREFACE, flag, kind};
-use etcd_http2::{fuzz, hpack};
+use etcd_http2::fuzz::frame::{self, PREFACE, flag, kind};
+use etcd_http2::fuzz::{self, hpack};
 use local_cluster::{Client, Deployment, PATIENCE, eventually, let_pass};
 use prost::encoding;
 use proto::etcd::auth_client::AuthClient;

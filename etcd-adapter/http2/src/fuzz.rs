@@ -1,6 +1,9 @@
 //! Input for fuzzers of a connection, and an echo service simple enough that every response is known. Not part of the
 //! adapter: only tests and the fuzz target use it.
 
+pub mod frame;
+pub mod hpack;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Waker;
@@ -15,9 +18,9 @@ use tokio::sync::Notify;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::frame::{self, Reason, flag, kind};
+use self::frame::{Reason, flag, kind};
 use super::session::{REPLY_BYTES_MAX, Session};
-use super::{Answer, Fields, Handler, RequestBody, hpack};
+use super::{Answer, Handler, RequestBody};
 use crate::memory::{Account, Pool};
 
 /// Most concurrent streams in a fuzzed session.
@@ -68,14 +71,14 @@ impl Echo {
 impl Handler for Echo {
     type Call = Call;
 
-    fn unary(&self, headers: &Fields) -> Option<Call> {
-        headers.iter().find_map(|(_, value)| match value {
-            b"/Echo" => Some(Call::Echo),
-            b"/Large" => Some(Call::Large),
-            b"/Fail" => Some(Call::Fail),
-            b"/Hold" => Some(Call::Hold),
+    fn unary(&self, request: &Request<()>) -> Option<Call> {
+        match request.uri().path() {
+            "/Echo" => Some(Call::Echo),
+            "/Large" => Some(Call::Large),
+            "/Fail" => Some(Call::Fail),
+            "/Hold" => Some(Call::Hold),
             _ => None,
-        })
+        }
     }
 
     fn message_bytes_max(&self) -> usize {
@@ -184,7 +187,7 @@ pub fn account(bytes_max: usize) -> Account {
 /// Asserts that each byte counter of a session equals the sum over its streams.
 pub fn check_counts<A: Handler>(session: &mut Session<A>) {
     let (mut request_bytes, mut admitted_bytes, mut bodies, mut unsent, mut parked) = (0, 0, 0, 0, 0);
-    for (_, stream) in session.streams.iter_mut() {
+    for (_, stream) in session.streams.iter() {
         request_bytes += stream.request_bytes;
         admitted_bytes += stream.admitted_bytes;
         bodies += stream.body;

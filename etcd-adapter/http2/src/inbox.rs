@@ -1,47 +1,17 @@
 //! The buffer that passes a request body from the connection that reads it to the handler that consumes it.
 //!
 //! Flow control bounds the buffer: the client's window grows only as the handler consumes bytes. The bytes of all
-//! frames are copied into one buffer. With a separate buffer for each frame, small frames would take up to 50 times as
-//! much memory as their content.
+//! frames are copied into one buffer. The pieces that `h2` returns are not kept, because each holds on to a whole read
+//! buffer, even if it has only one byte.
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker};
 
 use bytes::{Bytes, BytesMut};
 use http_body::{Frame, SizeHint};
 use parking_lot::Mutex;
 use tonic::Status;
-
-/// Counts the bytes that a connection's handlers have consumed, until they are added back to the connection's
-/// flow-control window.
-pub struct ConsumedBytes {
-    bytes: AtomicUsize,
-    /// Number of consumed bytes at which the connection is woken to send a WINDOW_UPDATE.
-    threshold: usize,
-    waker: Waker,
-}
-
-impl ConsumedBytes {
-    pub fn new(threshold: usize, waker: Waker) -> ConsumedBytes {
-        ConsumedBytes { bytes: AtomicUsize::new(0), threshold, waker }
-    }
-
-    pub fn collect(&self) -> usize {
-        match self.bytes.load(Ordering::Relaxed) {
-            0 => 0,
-            _ => self.bytes.swap(0, Ordering::Relaxed),
-        }
-    }
-
-    fn add(&self, bytes: usize) {
-        let before = self.bytes.fetch_add(bytes, Ordering::Relaxed);
-        if before < self.threshold && before + bytes >= self.threshold {
-            self.waker.wake_by_ref();
-        }
-    }
-}
 
 #[derive(Default)]
 struct State {
@@ -67,7 +37,6 @@ struct Shared {
     state: Mutex<State>,
     stream: Waker,
     stream_threshold: usize,
-    connection: Arc<ConsumedBytes>,
 }
 
 /// The connection's end of the buffer. If it is dropped before the end of the body, the reader gets a cancellation
@@ -79,14 +48,9 @@ pub struct RequestBody(Arc<Shared>);
 
 /// Creates both ends of the buffer. `begun` is the part of the body that has already arrived, and is read first.
 /// `stream` is woken once `stream_threshold` bytes were consumed.
-pub fn inbox(
-    begun: Bytes,
-    stream: Waker,
-    stream_threshold: usize,
-    connection: Arc<ConsumedBytes>,
-) -> (Inbox, RequestBody) {
+pub fn inbox(begun: Bytes, stream: Waker, stream_threshold: usize) -> (Inbox, RequestBody) {
     let state = Mutex::new(State { begun, ..State::default() });
-    let shared = Arc::new(Shared { state, stream, stream_threshold, connection });
+    let shared = Arc::new(Shared { state, stream, stream_threshold });
     (Inbox(shared.clone()), RequestBody(shared))
 }
 
@@ -160,7 +124,6 @@ impl http_body::Body for RequestBody {
             state.consumed += chunk.len();
             let is_due = before < self.0.stream_threshold && state.consumed >= self.0.stream_threshold;
             drop(state);
-            self.0.connection.add(chunk.len());
             if is_due {
                 self.0.stream.wake_by_ref();
             }
@@ -193,7 +156,6 @@ impl Drop for RequestBody {
         let left = std::mem::take(&mut state.unread).len();
         state.consumed += left;
         drop(state);
-        self.0.connection.add(left);
         if left > 0 {
             self.0.stream.wake_by_ref();
         }
@@ -210,8 +172,7 @@ mod tests {
     #[tokio::test]
     async fn many_small_frames_take_no_more_memory_than_a_large_one() {
         const WINDOW: usize = 65_535;
-        let consumed = Arc::new(ConsumedBytes::new(usize::MAX, Waker::noop().clone()));
-        let (inbox, mut body) = inbox(Bytes::new(), Waker::noop().clone(), usize::MAX, consumed);
+        let (inbox, mut body) = inbox(Bytes::new(), Waker::noop().clone(), usize::MAX);
         assert!((0..WINDOW).all(|_| inbox.push(b"x")));
         let held = body.0.state.lock().unread.capacity();
         assert!(held <= 2 * WINDOW, "{held} bytes");

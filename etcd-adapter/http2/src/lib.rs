@@ -1,32 +1,29 @@
-//! The adapter's HTTP/2 server, and the [`memory`] budget that it charges. This crate owns frames, streams and flow
-//! control. It may not know etcd's messages, the journal, or the adapter's settings.
+//! The adapter's HTTP/2 server, which is built on the crate `h2`, and the [`memory`] budget that it charges. This crate
+//! owns the calls of a connection and their limits. It may not know etcd's messages, the journal, or the adapter's
+//! settings.
 //!
 //! Each connection has one task, which reads the input, runs the calls, and sends all finished responses in one write.
 //!
-//! [`frame`], [`hpack`] and `huffman` implement the wire format. [`session`] implements the protocol: it consumes input
-//! bytes, starts and polls calls, and produces output bytes. It does no I/O and reads the clock only to enforce limits.
-//! [`connection`] gives the session a socket, timers and the signal to drain. The meaning of requests is left to
-//! [`Handler`].
+//! `wire` runs `h2`, which implements the protocol. [`session`] passes input bytes to it, starts and polls calls, and
+//! collects output bytes. It does no I/O and reads the clock only to enforce limits. [`connection`] gives the session a
+//! socket, timers and the signal to drain. The meaning of requests is left to [`Handler`].
 //!
 //! Whatever a client sends, nothing here panics, and no stream blocks another one. Flow control, backpressure and rate
 //! limits keep every buffer bounded: see the constants of [`session`].
 
 pub mod connection;
-pub mod frame;
 #[cfg(feature = "testing")]
 pub mod fuzz;
-mod head;
-pub mod hpack;
-mod huffman;
+pub mod grpc;
 mod inbox;
 pub mod memory;
-mod outgoing;
 mod send;
 pub mod session;
 mod streams;
 #[cfg(test)]
 mod tests;
 mod wakes;
+mod wire;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -35,8 +32,8 @@ use tonic::Status;
 use tonic::body::Body;
 
 use crate::memory::ResponseMemory;
-pub use head::Fields;
 pub use inbox::RequestBody;
+pub use wire::PREFACE;
 
 /// A response of one message, and the memory that it holds until it is sent.
 pub struct Answer {
@@ -67,7 +64,7 @@ pub trait Handler: Send + Unpin + 'static {
 
     /// Returns the unary call that these headers request. The request then goes to [`Handler::answer`]. If this returns
     /// `None`, the request goes to [`Handler::serve`] instead.
-    fn unary(&self, headers: &Fields) -> Option<Self::Call>;
+    fn unary(&self, request: &Request<()>) -> Option<Self::Call>;
 
     /// The longest message for [`Handler::answer`], in bytes. Longer ones go to [`Handler::serve`], which refuses them.
     fn message_bytes_max(&self) -> usize;

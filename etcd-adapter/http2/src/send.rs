@@ -1,34 +1,76 @@
-//! Responses: polls the calls and puts their results into frames, as far as the client's flow-control windows allow.
+//! Responses: polls the calls and passes their results to `h2`, as far as the client's flow-control windows allow.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use bytes::{Buf, Bytes};
-use http::{HeaderMap, Response, StatusCode, header};
+use bytes::Bytes;
+use h2::Reason;
+use http::{HeaderMap, HeaderName, HeaderValue, Response, header};
 use http_body::Body as _;
 use proto::Trouble;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::frame::{self, Reason, flag, kind};
-use super::outgoing::Place;
 use super::session::Session;
-use super::streams::{Last, Stream, Work};
+use super::streams::{Last, STREAM_BYTES, Stream, Work};
 use super::wakes::Flag;
-use super::{Answer, Handler, hpack, is_untouched};
+use super::wire::PAYLOAD_MAX;
+use super::{Answer, Handler, is_untouched};
 use crate::memory::answers::PAYER;
 use crate::memory::{Charge, ResponseMemory};
 
-/// `:status: 200`, `content-type: application/grpc`: the headers of a gRPC response.
-const GRPC_HEAD: &[u8] = b"\x88\x0f\x10\x10application/grpc";
-/// `grpc-status: 0`: the trailers of a successful call.
-const GRPC_OK: &[u8] = b"\x00\x0bgrpc-status\x010";
 /// Maximum number of pieces of a streamed response that are sent in a row before other streams have their turn.
 const PIECES_MAX: usize = 16;
 
+/// How far [`Stream::send_frame`] got.
+enum Sent {
+    /// The client's window is used up. `h2` raises an event when it grows.
+    Window,
+    /// A whole frame is sent, and more data is pending.
+    Frame,
+    /// No data is pending, and the call may produce more.
+    Piece,
+    /// The response is complete.
+    Stream,
+}
+
 impl<C> Stream<C> {
+    /// Gives `h2` at most one frame of the pending data, and no more than the client's windows allow. `h2` would take
+    /// any amount, but the session could then no longer tell when the client has read it.
+    fn send_frame(&mut self) -> Result<Sent, h2::Error> {
+        let Some(sender) = &mut self.sender else { return Ok(Sent::Piece) };
+        if !self.pending.is_empty() {
+            let wanted = self.pending.len().min(PAYLOAD_MAX);
+            sender.reserve_capacity(wanted);
+            let length = sender.capacity().min(wanted);
+            if length == 0 {
+                return Ok(Sent::Window);
+            }
+            self.answered = true;
+            if let Some(held) = &self.held {
+                held.sending().sent(length);
+            }
+            if length < self.pending.len() {
+                sender.send_data(self.pending.split_to(length), false)?;
+                return Ok(if length == wanted { Sent::Frame } else { Sent::Window });
+            }
+            // Take the buffer itself, so that a large one is not kept for the rest of the stream's life.
+            let end = matches!(self.last, Some(Last::Data));
+            sender.send_data(std::mem::take(&mut self.pending), end)?;
+            if end {
+                return Ok(Sent::Stream);
+            }
+        }
+        match self.last.take() {
+            None => return Ok(Sent::Piece),
+            Some(Last::Data) => sender.send_data(Bytes::new(), true)?,
+            Some(Last::Trailers(trailers)) => sender.send_trailers(trailers)?,
+        }
+        Ok(Sent::Stream)
+    }
+
     /// Holds the memory of the response. `eviction` is woken if the response must be dropped because other responses
     /// need its memory.
     fn hold(&mut self, memory: Option<ResponseMemory>, eviction: &Arc<Flag>) {
@@ -42,7 +84,7 @@ impl<C> Stream<C> {
     /// stream itself. Returns 0 if the separate memory budget for responses already counts the data.
     pub fn unsent(&self) -> usize {
         let is_counted = self.held.as_ref().is_some_and(ResponseMemory::is_counted);
-        if self.pending.is_empty() || is_counted { 0 } else { self.pending.len() + size_of::<Self>() }
+        if self.pending.is_empty() || is_counted { 0 } else { self.pending.len() + STREAM_BYTES }
     }
 
     /// The part of [`Stream::unsent`] that counts as "parked". When too many bytes are parked, the connection stops
@@ -53,8 +95,8 @@ impl<C> Stream<C> {
     pub fn parked(&self) -> usize {
         match &self.work {
             _ if self.is_page => self.unsent(),
-            _ if self.receiving || self.held.is_some() => 0,
-            Work::Streaming(_) => self.unsent().min(frame::PAYLOAD_MAX + size_of::<Self>()),
+            _ if self.is_receiving() || self.held.is_some() => 0,
+            Work::Streaming(_) => self.unsent().min(PAYLOAD_MAX + STREAM_BYTES),
             _ => self.unsent(),
         }
     }
@@ -103,14 +145,13 @@ impl<A: Handler> Session<A> {
             let Some((stream, waker)) = self.streams.prepare_poll(slot) else { return };
             if let Some(inbox) = &stream.inbox {
                 let consumed = inbox.collect();
-                stream.grow_window(consumed, &mut self.out);
+                stream.grow_window(consumed);
                 stream.count_body(&mut self.bodies);
             }
             // Backpressure: poll for the next piece only after the previous one is sent.
             if !stream.pending.is_empty() || stream.last.is_some() {
                 return;
             }
-            let id = stream.id;
             if matches!(stream.work, Work::Streaming(_)) && !self.memory.allows(self.unsent) {
                 self.paused.insert(slot);
                 return;
@@ -129,11 +170,11 @@ impl<A: Handler> Session<A> {
             }
             match step {
                 Step::Waits => return,
-                Step::Broken => return self.reset(id, Reason::Internal),
+                Step::Broken => return self.reset(slot, Reason::INTERNAL_ERROR),
                 Step::Message(Ok(answer)) => return self.send_message(slot, answer),
-                Step::Message(Err(status)) if is_untouched(&status) => return self.refuse_and_close(id),
+                Step::Message(Err(status)) if is_untouched(&status) => return self.refuse_and_close(slot),
                 Step::Response(response) if response.extensions().get().is_some_and(is_untouched) => {
-                    return self.refuse_and_close(id);
+                    return self.refuse_and_close(slot);
                 }
                 Step::Message(Err(status)) => self.send_head(slot, status.into_http()),
                 Step::Response(response) => self.send_head(slot, response),
@@ -145,9 +186,7 @@ impl<A: Handler> Session<A> {
                     self.send(slot);
                 }
                 Step::Trailers(trailers) => {
-                    let mut block = Vec::new();
-                    write_headers(&trailers, &mut block);
-                    stream.last = Some(Last::Trailers(block));
+                    stream.last = Some(Last::Trailers(trailers));
                     return self.send(slot);
                 }
                 Step::End => {
@@ -165,44 +204,29 @@ impl<A: Handler> Session<A> {
     /// Refuses a call that another adapter can answer. The client retries a refused call only once, so that retry must
     /// not come back to this connection. Therefore this sends a GOAWAY frame first, which makes the client use another
     /// connection.
-    fn refuse_and_close(&mut self, id: u32) {
+    fn refuse_and_close(&mut self, slot: usize) {
         self.close();
-        self.reset(id, Reason::RefusedStream);
-    }
-
-    /// Answers with only an HTTP status, without passing the request to the handler.
-    pub(super) fn refuse(&mut self, slot: usize, status: StatusCode) {
-        let mut response = Response::new(Body::default());
-        *response.status_mut() = status;
-        self.send_head(slot, response);
+        self.reset(slot, Reason::REFUSED_STREAM);
     }
 
     /// Sends a complete unary response. Usually it fits into the windows and is written at once.
     fn send_message(&mut self, slot: usize, Answer { message, held }: Answer) {
         let Some(stream) = self.streams.get(slot) else { return };
-        let id = stream.id;
-        self.pings.has_sent = true;
-        write_block(id, false, GRPC_HEAD, &mut self.announce_no_table, &mut self.out);
-        let length = message.len() as i64;
-        if message.len() > frame::PAYLOAD_MAX
-            || length > stream.credit + self.stream_window
-            || length > self.send_window
-        {
-            stream.work = Work::Sending;
-            stream.pending = message;
-            stream.hold(held, &self.eviction);
-            self.unsent += stream.unsent();
-            self.parked += stream.parked();
-            stream.last = Some(Last::Trailers(GRPC_OK.to_vec()));
-            return self.send(slot);
-        }
-        self.send_window -= length;
-        self.bandwidth_ping.sent_bytes += message.len();
-        frame::write_header(kind::DATA, 0, id, message.len(), &mut self.out);
-        self.out.extend_from_slice(&message);
-        frame::write_header(kind::HEADERS, flag::END_HEADERS | flag::END_STREAM, id, GRPC_OK.len(), &mut self.out);
-        self.out.extend_from_slice(GRPC_OK);
-        self.finish(slot);
+        let mut head = Response::new(());
+        head.headers_mut().insert(header::CONTENT_TYPE, const { HeaderValue::from_static("application/grpc") });
+        let Ok(sender) = stream.respond.send_response(head, false) else {
+            return self.reset(slot, Reason::INTERNAL_ERROR);
+        };
+        let mut trailers = HeaderMap::new();
+        trailers.insert(const { HeaderName::from_static("grpc-status") }, const { HeaderValue::from_static("0") });
+        stream.sender = Some(sender);
+        stream.work = Work::Sending;
+        stream.pending = message;
+        stream.last = Some(Last::Trailers(trailers));
+        stream.hold(held, &self.eviction);
+        self.unsent += stream.unsent();
+        self.parked += stream.parked();
+        self.send(slot);
     }
 
     /// Sends the headers of a response. If the response has no body, the headers also end the stream.
@@ -218,75 +242,56 @@ impl<A: Handler> Session<A> {
         {
             head.headers.entry(header::CONTENT_LENGTH).or_insert_with(|| length.into());
         }
-        let mut block = Vec::new();
-        hpack::write_status(head.status.as_u16(), &mut block);
-        write_headers(&head.headers, &mut block);
         self.pings.has_sent = true;
-        write_block(stream.id, end, &block, &mut self.announce_no_table, &mut self.out);
-        if end { self.finish(slot) } else { stream.work = Work::Streaming(body) }
+        let Ok(sender) = stream.respond.send_response(Response::from_parts(head, ()), end) else {
+            return self.reset(slot, Reason::INTERNAL_ERROR);
+        };
+        if end {
+            return self.finish(slot);
+        }
+        stream.sender = Some(sender);
+        stream.work = Work::Streaming(body);
+        self.wire.flush(&mut self.out);
     }
 
-    /// Sends one frame of the pending data, or the end of the stream if no data is pending.
+    /// Sends one frame of the pending data, and the end of the stream if no data is left.
     fn send(&mut self, slot: usize) {
         let Some(stream) = self.streams.get(slot) else { return };
         self.pings.has_sent = true;
-        if !stream.pending.is_empty() {
-            let window = stream.credit + self.stream_window;
-            let sendable = window.min(self.send_window).clamp(0, frame::PAYLOAD_MAX as i64) as usize;
-            let length = sendable.min(stream.pending.len());
-            if length > 0 {
-                let end = length == stream.pending.len() && matches!(stream.last, Some(Last::Data));
-                let flags = if end { flag::END_STREAM } else { 0 };
-                frame::write_header(kind::DATA, flags, stream.id, length, &mut self.out);
-                self.out.extend_from_slice(&stream.pending[..length]);
-                stream.answered = true;
-                self.unsent -= stream.unsent();
-                self.parked -= stream.parked();
-                stream.pending.advance(length);
-                self.unsent += stream.unsent();
-                self.parked += stream.parked();
-                stream.credit -= length as i64;
-                self.send_window -= length as i64;
-                self.bandwidth_ping.sent_bytes += length;
-                if let Some(held) = &stream.held {
-                    held.sending().sent(length);
-                }
-                if end {
-                    return self.finish(slot);
-                }
-            }
-            if !stream.pending.is_empty() {
-                if stream.place == Place::Nowhere {
-                    stream.place = self.outgoing.insert(slot, stream.credit, self.stream_window);
-                }
-                return;
-            }
-            // `pending` is empty, but still refers to its buffer. Free that buffer now, so that a large one is not kept
-            // for the rest of the stream's life.
-            stream.pending = Bytes::new();
+        self.unsent -= stream.unsent();
+        self.parked -= stream.parked();
+        let before = stream.pending.len();
+        let sent = stream.send_frame();
+        self.bandwidth_ping.sent_bytes += before - stream.pending.len();
+        self.unsent += stream.unsent();
+        self.parked += stream.parked();
+        match sent {
+            Ok(Sent::Stream) => return self.finish(slot),
+            Ok(Sent::Frame) => self.queue_to_send(slot),
+            Ok(Sent::Piece | Sent::Window) => {}
+            Err(_) => return self.reset(slot, Reason::INTERNAL_ERROR),
         }
-        match stream.last.take() {
-            None => {}
-            Some(Last::Data) => {
-                frame::write_header(kind::DATA, flag::END_STREAM, stream.id, 0, &mut self.out);
-                self.finish(slot);
-            }
-            Some(Last::Trailers(block)) => {
-                write_block(stream.id, true, &block, &mut self.announce_no_table, &mut self.out);
-                self.finish(slot);
-            }
+        self.wire.flush(&mut self.out);
+    }
+
+    /// Gives the stream a turn in [`Session::send_waiting`].
+    pub(super) fn queue_to_send(&mut self, slot: usize) {
+        if let Some(stream) = self.streams.get(slot)
+            && !stream.is_sendable
+        {
+            stream.is_sendable = true;
+            self.sendable.push_back(slot);
         }
     }
 
-    /// Sends one frame for each blocked stream in turn, as far as the connection's window and the time slice allow.
+    /// Sends one frame for each stream in turn, as far as the output buffer and the time slice allow.
     pub(super) fn send_waiting(&mut self) {
-        while self.send_window > 0
-            && !self.is_output_full()
-            && let Some(slot) = self.outgoing.pop(self.stream_window)
+        while !self.is_output_full()
+            && let Some(slot) = self.sendable.pop_front()
         {
-            if let Some(stream) = self.streams.get(slot) {
-                stream.place = Place::Nowhere;
-            }
+            // The stream may have ended, and left its slot to another one.
+            let Some(stream) = self.streams.get(slot).filter(|stream| stream.is_sendable) else { continue };
+            stream.is_sendable = false;
             self.round.count_step();
             self.send(slot);
             if self.streams.get(slot).is_some_and(|stream| stream.pending.is_empty()) {
@@ -319,60 +324,34 @@ impl<A: Handler> Session<A> {
         if !self.eviction.take() {
             return;
         }
-        let evicted = self.streams.iter().filter(|stream| stream.charge.as_ref().is_some_and(Charge::is_evicted));
+        let is_evicted = |stream: &Stream<_>| stream.charge.as_ref().is_some_and(Charge::is_evicted);
+        let evicted = self.streams.iter().filter(|(_, stream)| is_evicted(stream));
         // Only a call whose message is still being gathered is certain to have had no effect.
         let reason = |work: &Work<_>| match work {
-            Work::Gathering { .. } => Reason::RefusedStream,
-            _ => Reason::Internal,
+            Work::Gathering { .. } => Reason::REFUSED_STREAM,
+            _ => Reason::INTERNAL_ERROR,
         };
-        let evicted: Vec<_> = evicted.map(|stream| (stream.id, reason(&stream.work))).collect();
-        for (id, reason) in evicted {
-            self.reset(id, reason);
+        let evicted: Vec<_> = evicted.map(|(slot, stream)| (slot, reason(&stream.work))).collect();
+        for (slot, reason) in evicted {
+            self.reset(slot, reason);
         }
         let lost = |stream: &Stream<_>| stream.held.as_ref().is_some_and(|held| held.sending().is_lost());
-        let lost = self.streams.iter_mut().filter(|(_, stream)| lost(stream));
-        let lost: Vec<_> = lost.map(|(_, stream)| (stream.id, stream.receiving)).collect();
-        for (id, receiving) in lost {
+        let lost = self.streams.iter().filter(|(_, stream)| lost(stream));
+        let lost: Vec<_> = lost.map(|(slot, stream)| (slot, stream.is_receiving())).collect();
+        for (slot, receiving) in lost {
             tracing::warn!(
                 trouble = %Trouble::ANSWERS_DROPPED,
                 "ended a call whose client does not read, because others need the memory"
             );
             // A stream on which the client is still sending may be a watch. It gets an internal error, because etcd's
             // clients resume a watch after that error.
-            self.reset(id, if receiving { Reason::Internal } else { Reason::EnhanceYourCalm });
+            self.reset(slot, if receiving { Reason::INTERNAL_ERROR } else { Reason::ENHANCE_YOUR_CALM });
         }
     }
 
-    /// Removes a stream whose response is complete. If the client is still sending, a reset stops it.
+    /// Removes a stream whose response is complete. If the client is still sending, `h2` stops it with a reset.
     fn finish(&mut self, slot: usize) {
-        if let Some(stream) = self.remove(slot)
-            && stream.receiving
-        {
-            frame::write_reset(stream.id, Reason::NoError, &mut self.out);
-        }
-    }
-}
-
-fn write_headers(headers: &HeaderMap, block: &mut Vec<u8>) {
-    for (name, value) in headers {
-        hpack::write_header(name.as_str().as_bytes(), value.as_bytes(), block);
-    }
-}
-
-/// Writes a header block, in as many frames as it needs. If the client asked for a smaller header table, the block
-/// begins with the instruction that sets the table size to 0.
-fn write_block(id: u32, end: bool, block: &[u8], announce_no_table: &mut bool, out: &mut Vec<u8>) {
-    let mut first: &[u8] = if std::mem::take(announce_no_table) { &[hpack::NO_TABLE] } else { &[] };
-    let mut pieces = block.chunks(frame::PAYLOAD_MAX - 1).peekable();
-    let mut kind = kind::HEADERS;
-    let mut flags = if end { flag::END_STREAM } else { 0 };
-    while let Some(piece) = pieces.next() {
-        if pieces.peek().is_none() {
-            flags |= flag::END_HEADERS;
-        }
-        frame::write_header(kind, flags, id, first.len() + piece.len(), out);
-        out.extend_from_slice(std::mem::take(&mut first));
-        out.extend_from_slice(piece);
-        (kind, flags) = (kind::CONTINUATION, 0);
+        self.remove(slot);
+        self.wire.flush(&mut self.out);
     }
 }

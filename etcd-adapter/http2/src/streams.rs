@@ -1,28 +1,25 @@
 //! The open streams of a connection. Each stream occupies a slot of a table. Later streams reuse the slot's number and
 //! waker.
 
-use std::collections::HashMap;
-use std::hash::{BuildHasher, Hasher};
 use std::sync::Arc;
-use std::task::Waker;
+use std::task::{Context, Waker};
 
 use bytes::{Bytes, BytesMut};
 use futures::future::BoxFuture;
-use http::Response;
+use h2::server::SendResponse;
+use h2::{RecvStream, SendStream};
+use http::{HeaderMap, Request, Response};
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
 
 use super::Answer;
-use super::head::Head;
 use super::inbox::Inbox;
-use super::outgoing::Place;
 use super::wakes::{SlotWake, Wakes};
 use crate::memory::{Charge, ResponseMemory};
 
-/// When the last stream ends, the table of slots is freed if it has more slots than this, because no memory budget
-/// counts the table. This many slots are enough for busy clients.
-const SLOTS_KEPT: usize = 1024;
+/// Approximate bytes that a stream takes in the tables of `h2` and in its slot.
+pub const STREAM_BYTES: usize = 1 << 10;
 
 pub struct Stream<C> {
     pub id: u32,
@@ -31,26 +28,22 @@ pub struct Stream<C> {
     pub work: Work<C>,
     /// Passes the body to the handler that reads it piece by piece, if there is one.
     pub inbox: Option<Inbox>,
-    /// Whether the client may still send.
-    pub receiving: bool,
-    /// Bytes that the client may send before it gets a WINDOW_UPDATE.
-    pub receive_window: i64,
-    /// Consumed bytes that no WINDOW_UPDATE has reported yet.
-    pub unreported: usize,
+    /// The source of the request body. `None` once the client has ended its request.
+    pub receiver: Option<RecvStream>,
+    pub respond: SendResponse<Bytes>,
+    /// The sink of the response body. `None` until the headers of the response are sent.
+    pub sender: Option<SendStream<Bytes>>,
     /// Bytes of the request that count against the connection's memory, apart from those in `charge`. A unary request
     /// counts until it is answered. The headers of any other request count until its stream ends.
     pub request_bytes: usize,
     /// Bytes in the inbox when [`Stream::count_body`] last ran.
     pub body: usize,
-    /// A request message that is longer than the initial window must be admitted, that is, granted memory and a window
-    /// for its whole length. This is that memory once the message is admitted, and otherwise 0. Reset to 0 together
+    /// A request message that is longer than the initial window must be admitted, that is, granted memory for its
+    /// whole length. This is that memory once the message is admitted, and otherwise 0. Reset to 0 together
     /// with `request_bytes`.
     pub admitted_bytes: usize,
     /// The memory of an admitted message, or of a request that a handler reads piece by piece.
     pub charge: Option<Charge>,
-    /// The bytes that the client's WINDOW_UPDATEs granted to this stream, minus the bytes sent. The stream's send
-    /// window is this plus the client's initial window.
-    pub credit: i64,
     /// Data that is blocked by flow control.
     pub pending: Bytes,
     /// How the stream ends after the pending data, once that is known.
@@ -59,19 +52,36 @@ pub struct Stream<C> {
     pub answered: bool,
     /// The memory of the response.
     pub held: Option<ResponseMemory>,
-    /// The stream's place in the queues for flow control.
-    pub place: Place,
+    /// Whether the stream is in the session's queue of streams that can send.
+    pub is_sendable: bool,
     /// Whether the method is HEAD, so that the response must have no body.
     pub is_head_request: bool,
     /// Whether the response is a page, that is, a non-gRPC response such as `/metrics`.
     pub is_page: bool,
 }
 
+impl<C> Stream<C> {
+    /// Whether the client may still send.
+    pub fn is_receiving(&self) -> bool {
+        self.receiver.is_some()
+    }
+
+    /// Whether the client has cancelled the stream, or has broken the protocol on it. Otherwise `h2` wakes `context`
+    /// when that happens, and also when the stream may send more.
+    pub fn is_reset(&mut self, context: &mut Context<'_>) -> bool {
+        match &mut self.sender {
+            Some(sender) => sender.poll_reset(context).is_ready(),
+            None => self.respond.poll_reset(context).is_ready(),
+        }
+    }
+}
+
 /// The state of a call.
+#[expect(clippy::large_enum_variant, reason = "most calls begin as `Gathering`, so a box would cost an allocation")]
 pub enum Work<C> {
     /// The request message of a unary call has not arrived completely yet.
     Gathering {
-        head: Arc<Head<C>>,
+        head: Request<()>,
         call: C,
         message: BytesMut,
     },
@@ -88,40 +98,62 @@ pub enum Last {
     /// With its last DATA frame.
     Data,
     /// With trailers.
-    Trailers(Vec<u8>),
+    Trailers(HeaderMap),
 }
 
 struct Slot<C> {
     stream: Option<Stream<C>>,
+    /// Woken by the stream's handler.
+    call: SlotWaker,
+    /// Woken by `h2`.
+    event: SlotWaker,
+}
+
+struct SlotWaker {
     wake: Arc<SlotWake>,
     waker: Waker,
+}
+
+impl SlotWaker {
+    fn new(wakes: &Arc<Wakes>, slot: usize) -> SlotWaker {
+        let wake = SlotWake::new(wakes, slot);
+        SlotWaker { waker: wake.clone().into(), wake }
+    }
 }
 
 /// Streams by slot. Slots and their wakers are reused, so that a new call need not allocate them.
 pub struct Streams<C> {
     slots: Vec<Slot<C>>,
     free: Vec<usize>,
-    by_id: HashMap<u32, usize, BuildIds>,
-    wakes: Arc<Wakes>,
+    /// The slots whose calls can continue.
+    pub calls: Arc<Wakes>,
+    /// The slots for which `h2` has request data, a reset, or a larger window. These wake no task, because `h2` acts
+    /// only when the session calls it.
+    pub events: Arc<Wakes>,
 }
 
 impl<C> Streams<C> {
-    pub fn new(wakes: Arc<Wakes>) -> Self {
-        Streams { slots: Vec::new(), free: Vec::new(), by_id: HashMap::default(), wakes }
+    pub fn new() -> Self {
+        Streams { slots: Vec::new(), free: Vec::new(), calls: Arc::default(), events: Arc::default() }
     }
 
     pub fn len(&self) -> usize {
-        self.by_id.len()
+        self.slots.len() - self.free.len()
+    }
+
+    /// Number of slots that earlier streams have left.
+    pub fn free_slots(&self) -> usize {
+        self.free.len()
     }
 
     pub fn insert(&mut self, stream: Stream<C>) -> usize {
         let slot = self.free.pop().unwrap_or_else(|| {
-            let wake = SlotWake::new(&self.wakes, self.slots.len());
-            let waker = Waker::from(wake.clone());
-            self.slots.push(Slot { stream: None, wake, waker });
-            self.slots.len() - 1
+            let slot = self.slots.len();
+            let call = SlotWaker::new(&self.calls, slot);
+            let event = SlotWaker::new(&self.events, slot);
+            self.slots.push(Slot { stream: None, call, event });
+            slot
         });
-        self.by_id.insert(stream.id, slot);
         self.slots[slot].stream = Some(stream);
         slot
     }
@@ -129,77 +161,41 @@ impl<C> Streams<C> {
     /// Takes the stream out of its slot. Dropping the stream cancels its call.
     pub fn remove(&mut self, slot: usize) -> Option<Stream<C>> {
         let stream = self.slots.get_mut(slot)?.stream.take()?;
-        self.by_id.remove(&stream.id);
         self.free.push(slot);
-        if self.by_id.is_empty() && self.slots.len() > SLOTS_KEPT {
-            *self = Streams::new(self.wakes.clone());
-        }
         Some(stream)
-    }
-
-    #[cfg(test)]
-    pub fn slots(&self) -> usize {
-        self.slots.capacity()
-    }
-
-    pub fn find(&self, id: u32) -> Option<usize> {
-        self.by_id.get(&id).copied()
     }
 
     pub fn get(&mut self, slot: usize) -> Option<&mut Stream<C>> {
         self.slots.get_mut(slot)?.stream.as_mut()
     }
 
-    /// The stream of a slot that is about to be polled, and its waker.
+    /// The stream of a slot whose call is about to be polled, and the waker for that.
     pub fn prepare_poll(&mut self, slot: usize) -> Option<(&mut Stream<C>, &Waker)> {
         let slot = self.slots.get_mut(slot)?;
-        slot.wake.rearm();
-        Some((slot.stream.as_mut()?, &slot.waker))
+        slot.call.wake.rearm();
+        Some((slot.stream.as_mut()?, &slot.call.waker))
     }
 
+    /// The stream of a slot about which `h2` is to be asked, and the context for that.
+    pub fn prepare_event(&mut self, slot: usize) -> Option<(&mut Stream<C>, Context<'_>)> {
+        let slot = self.slots.get_mut(slot)?;
+        slot.event.wake.rearm();
+        Some((slot.stream.as_mut()?, Context::from_waker(&slot.event.waker)))
+    }
+
+    /// The waker of the call in this slot.
     pub fn waker(&self, slot: usize) -> Waker {
-        self.slots[slot].waker.clone()
-    }
-
-    pub fn iter(&self) -> impl Iterator<Item = &Stream<C>> {
-        self.slots.iter().filter_map(|slot| slot.stream.as_ref())
+        self.slots[slot].call.waker.clone()
     }
 
     /// All streams with their slots, in the order of the slots.
-    pub fn iter_mut(&mut self) -> impl Iterator<Item = (usize, &mut Stream<C>)> {
-        self.slots.iter_mut().enumerate().filter_map(|(at, slot)| Some((at, slot.stream.as_mut()?)))
+    pub fn iter(&self) -> impl Iterator<Item = (usize, &Stream<C>)> {
+        self.slots.iter().enumerate().filter_map(|(at, slot)| Some((at, slot.stream.as_ref()?)))
     }
 
+    /// Cancels all calls, and frees the table.
     pub fn clear(&mut self) {
-        self.by_id.clear();
-        self.free.clear();
-        self.slots.clear();
-    }
-}
-
-/// Hasher for stream ids. One multiplication is enough, because the ids are rising numbers.
-#[derive(Debug, Clone, Copy, Default)]
-struct BuildIds;
-
-impl BuildHasher for BuildIds {
-    type Hasher = Ids;
-    fn build_hasher(&self) -> Ids {
-        Ids(0)
-    }
-}
-
-#[derive(Debug)]
-struct Ids(u64);
-
-impl Hasher for Ids {
-    fn write(&mut self, bytes: &[u8]) {
-        bytes.iter().for_each(|byte| self.write_u32(u32::from(*byte)));
-    }
-    fn write_u32(&mut self, id: u32) {
-        self.0 = (self.0.rotate_left(8) ^ u64::from(id)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    }
-    fn finish(&self) -> u64 {
-        // Swap the halves, because the high one is better mixed and hash tables use the low bits first.
-        self.0.rotate_left(32)
+        self.free = Vec::new();
+        self.slots = Vec::new();
     }
 }

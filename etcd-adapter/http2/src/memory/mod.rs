@@ -16,7 +16,8 @@
 //!
 //! All connections and streams of a user without the role `root` also count together, see [`Tenant`].
 //!
-//! Not counted: buffers of a fixed size, of which each connection has a few.
+//! Not counted: buffers of a fixed size, of which each connection has a few, and the read buffers that the
+//! HPACK table of `h2` keeps.
 
 pub mod answers;
 mod claim;

@@ -17,7 +17,7 @@ const STEP_BYTES: usize = 64 << 10;
 pub struct Pool {
     bytes_max: usize,
     held: AtomicUsize,
-    /// Requests that were refused because their connection held too much, or had too many streams.
+    /// Requests that were refused because their connection held too much.
     pub refused: Count,
 }
 

@@ -5,8 +5,6 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::frame;
-
 /// Length of a time slice ([`Round`]), after which other connections on the thread get their turn. With a shorter
 /// slice, a brief preemption of the thread could end the slice early, and so split a batch of responses into several
 /// writes.
@@ -72,15 +70,15 @@ impl Rate {
         Rate { times: 0, since: Instant::now(), saved_max, saved: 0 }
     }
 
-    /// Counts one event. Returns whether the events of this second exceed `times_max` plus the burst allowance.
-    pub(super) fn exceeds(&mut self, times_max: usize) -> bool {
+    /// Counts `times` events. Returns whether the events of this second exceed `times_max` plus the burst allowance.
+    pub(super) fn exceeds(&mut self, times: usize, times_max: usize) -> bool {
         let now = Instant::now();
         let elapsed = now.duration_since(self.since);
         if elapsed > SECOND {
             (self.times, self.since) = (0, now);
             self.saved = (elapsed.as_secs() - 1).min(self.saved_max);
         }
-        self.times += 1;
+        self.times += times;
         self.times > times_max * (1 + self.saved as usize)
     }
 }
@@ -125,7 +123,10 @@ pub(crate) struct BandwidthPing {
 }
 
 impl BandwidthPing {
-    pub(crate) const PAYLOAD: [u8; 8] = [2, 4, 16, 16, 9, 14, 7, 7];
+    /// The whole frame of the ping. `h2` does not get it, because it would answer at once.
+    pub(super) const PING: [u8; 17] = [0, 0, 8, 6, 0, 0, 0, 0, 0, 2, 4, 16, 16, 9, 14, 7, 7];
+    /// The same frame with the flag ACK.
+    const ANSWER: [u8; 17] = [0, 0, 8, 6, 1, 0, 0, 0, 0, 2, 4, 16, 16, 9, 14, 7, 7];
 
     pub(super) fn hold(&mut self) {
         self.due = Some(Instant::now() + HOLD_MAX);
@@ -134,7 +135,7 @@ impl BandwidthPing {
     /// Writes the answer that is held back, if there is one.
     pub(crate) fn answer(&mut self, out: &mut Vec<u8>) {
         if self.due.take().is_some() {
-            frame::write_ping(frame::flag::ACK, Self::PAYLOAD, out);
+            out.extend(Self::ANSWER);
             self.sent_bytes = 0;
         }
     }
@@ -165,10 +166,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_rate_limit_resets_after_a_second() {
         let mut rate = Rate::new(0);
-        assert!((0..10).all(|_| !rate.exceeds(10)));
-        assert!(rate.exceeds(10));
+        assert!((0..10).all(|_| !rate.exceeds(1, 10)));
+        assert!(rate.exceeds(1, 10));
         tokio::time::advance(2 * SECOND).await;
-        assert!(!rate.exceeds(10));
+        assert!(!rate.exceeds(1, 10));
     }
 
     /// The allowance is needed because, after a stall, the process reads the calls of several seconds at once.
@@ -176,7 +177,7 @@ mod tests {
     async fn idle_seconds_give_a_limited_burst_allowance() {
         let mut rate = Rate::new(3);
         tokio::time::advance(60 * SECOND).await;
-        assert!((0..40).all(|_| !rate.exceeds(10)));
-        assert!(rate.exceeds(10));
+        assert!((0..40).all(|_| !rate.exceeds(1, 10)));
+        assert!(rate.exceeds(1, 10));
     }
 }

@@ -14,7 +14,8 @@ use super::*;
 use crate::memory::requests::ARRIVAL_TIMEOUT;
 use crate::memory::{Account, Pool, ResponseMemory};
 use crate::session::{PARKED_BYTES_MAX, Session};
-use crate::{Answer, Fields, RequestBody, hpack};
+use crate::streams::STREAM_BYTES;
+use crate::{Answer, RequestBody};
 
 /// A service that counts its calls. Each call takes longer than the time slice of a round.
 #[derive(Clone, Default)]
@@ -29,7 +30,7 @@ impl Slow {
 impl Handler for Slow {
     type Call = ();
 
-    fn unary(&self, _: &Fields) -> Option<()> {
+    fn unary(&self, _: &Request<()>) -> Option<()> {
         Some(())
     }
 
@@ -70,6 +71,12 @@ fn begun_within<A: Handler>(handler: A, settings: &[(u16, u32)], bytes_max: usiz
     receive(&mut session, |out| frame::write_settings(settings, out));
     session.out.clear();
     session
+}
+
+/// The error code of the GOAWAY frame in the output.
+fn go_away(out: &[u8]) -> Option<u32> {
+    let (_, payload) = frames(out).find(|(header, _)| header.kind == kind::GOAWAY)?;
+    frame::number(&payload[4..])
 }
 
 /// Feeds frames to the session, in as many rounds as they take.
@@ -253,8 +260,7 @@ fn a_partial_request_counts_until_it_is_complete_or_reset() {
         fuzz::write(kind::DATA, 0, 5, &whole, out);
         fuzz::write(kind::DATA, flag::END_STREAM, 7, b"", out);
     });
-    let handlers = session.request_bytes - whole.len() - 3 * (per_stream + 500);
-    assert!(handlers > 2 * block.len(), "a handler's header map counts until the handler ends");
+    assert_eq!(session.request_bytes, 3 * (per_stream + 500) + whole.len(), "handlers count until they end");
     receive(&mut session, |out| fuzz::write(kind::DATA, flag::END_STREAM, 5, b"", out));
     while run(&mut session) {}
     assert_eq!((session.streams.len(), session.request_bytes), (1, per_stream + 500));
@@ -374,7 +380,7 @@ struct NeverFinishes;
 impl Handler for NeverFinishes {
     type Call = ();
 
-    fn unary(&self, _: &Fields) -> Option<()> {
+    fn unary(&self, _: &Request<()>) -> Option<()> {
         None
     }
 
@@ -407,25 +413,73 @@ fn a_request_that_its_handler_has_read_is_never_refused() {
     session.out.clear();
     receive(&mut session, |out| fuzz::write(kind::DATA, flag::END_STREAM, 1, b"", out));
     assert!(resets(&session.out).is_empty());
-    assert!(session.streams.find(1).is_some(), "the call must stay open");
+    assert!(session.streams.iter().any(|(_, stream)| stream.id == 1), "the call must stay open");
 }
 
-/// The table of slots is freed when the last stream of a burst ends. Otherwise each idle connection would keep the
-/// memory that it once needed, and there may be very many such connections.
+/// The tables of `h2` never shrink. So a connection keeps the memory that it once needed, and there may be very many
+/// such connections. That memory counts, and a connection that it keeps from serving calls is closed gracefully.
 #[test]
-fn slots_are_freed_after_a_burst_of_streams() {
-    let mut session = begun(Echo::default(), &[]);
+fn slots_count_after_a_burst_of_streams() {
+    let pool = Pool::new(fuzz::MEMORY_BYTES);
+    let mut session = Session::new(Echo::default(), None, Duration::ZERO, Account::new(pool.clone()));
     let block = fuzz::request("/Stream");
     let streams = || (1..4000).step_by(2);
     receive(&mut session, |out| {
-        streams().for_each(|id| fuzz::write(kind::HEADERS, flag::END_HEADERS, id, &block, out))
+        frame::write_settings(&[], out);
+        streams().for_each(|id| fuzz::write(kind::HEADERS, flag::END_HEADERS, id, &block, out));
+        streams().for_each(|id| frame::write_reset(id, Reason::NoError, out));
+        fuzz::write_call(4001, "/Echo", b"x", out);
     });
-    assert!(session.streams.slots() >= 2000);
-    receive(&mut session, |out| streams().for_each(|id| frame::write_reset(id, Reason::NoError, out)));
-    assert_eq!((session.streams.len(), session.streams.slots()), (0, 0));
-    receive(&mut session, |out| fuzz::write_call(4001, "/Echo", b"x", out));
     while run(&mut session) {}
-    assert_eq!(answered(&session.out), [4001]);
+    assert_eq!((session.streams.len(), answered(&session.out)), (0, vec![4001]));
+    assert!(pool.held() > 1500 * STREAM_BYTES, "{}", pool.held());
+
+    let others = pool.count(fuzz::MEMORY_BYTES);
+    receive(&mut session, |out| fuzz::write_call(4003, "/Echo", b"x", out));
+    assert_eq!(go_away(&session.out), Some(Reason::NoError as u32));
+    assert_eq!(resets(&session.out), [(4003, Some(Reason::RefusedStream as u32))]);
+    drop((session, others));
+    assert_eq!(pool.held(), 0);
+}
+
+/// `h2` keeps the entry of a stream that is cancelled while it waits for the connection's window. A client could repeat
+/// that for ever, with only one stream open at a time.
+#[test]
+fn cancelled_answers_stay_within_the_memory_share() {
+    const MEMORY_BYTES: usize = 8 << 20;
+    let mut session = begun_within(Echo::default(), &[], MEMORY_BYTES);
+    receive(&mut session, |out| fuzz::write_call(1, "/Large", &frame::WINDOW_DEFAULT.to_be_bytes(), out));
+    while run(&mut session) {}
+    let is_refused = (3..20_000).step_by(2).position(|stream| {
+        session.out.clear();
+        receive(&mut session, |out| fuzz::write_call(stream, "/Echo", b"x", out));
+        // Make the call too old for the limit on rapid resets.
+        if let Some(stream) = session.streams.get(1) {
+            stream.begun -= Duration::from_secs(1);
+        }
+        receive(&mut session, |out| frame::write_reset(stream, Reason::NoError, out));
+        !resets(&session.out).is_empty()
+    });
+    assert!(is_refused.is_some_and(|calls| calls * STREAM_BYTES < MEMORY_BYTES / 4), "{is_refused:?}");
+    assert_eq!(go_away(&session.out), Some(Reason::NoError as u32));
+}
+
+/// An entry of the header table of `h2` can keep the whole header block that it came in, even of a refused request.
+#[test]
+fn long_header_blocks_stay_within_the_memory_share() {
+    const MEMORY_BYTES: usize = 8 << 20;
+    let mut session = begun_within(Echo::default(), &[], MEMORY_BYTES);
+    let mut rest = Vec::new();
+    hpack::write_header(b"x", &[b'y'; 16_000], &mut rest);
+    let blocks = (1..2000).step_by(2).position(|stream| {
+        receive(&mut session, |out| {
+            fuzz::write(kind::HEADERS, flag::END_STREAM, stream, &fuzz::request("/Echo"), out);
+            fuzz::write(kind::CONTINUATION, flag::END_HEADERS, stream, &rest, out);
+        });
+        while run(&mut session) {}
+        session.is_finished()
+    });
+    assert!(blocks.is_some_and(|blocks| (20..MEMORY_BYTES / 4 / rest.len()).contains(&blocks)), "{blocks:?}");
 }
 
 /// Clients request pages (non-gRPC responses such as `/metrics`), leave their requests open and grant no window. So the
@@ -518,7 +572,7 @@ struct SlowHeaders;
 impl Handler for SlowHeaders {
     type Call = ();
 
-    fn unary(&self, _: &Fields) -> Option<()> {
+    fn unary(&self, _: &Request<()>) -> Option<()> {
         std::thread::sleep(Duration::from_millis(5));
         Some(())
     }
@@ -587,8 +641,11 @@ fn with_many_answers(settings: &[(u16, u32)]) -> Session<Echo> {
         session.run();
         session.out.clear();
     }
-    while run(&mut session) {
+    // Not `run`, whose check of the counters would walk over all streams in each round.
+    session.begin_round();
+    while session.run() {
         session.out.clear();
+        session.begin_round();
     }
     assert_eq!(session.streams.len(), MANY as usize + 1);
     session
@@ -599,24 +656,20 @@ fn with_many_answers(settings: &[(u16, u32)]) -> Session<Echo> {
 #[test]
 fn cancelling_very_many_queued_answers_takes_no_time() {
     let mut session = with_many_answers(&[]);
-    assert_eq!(session.outgoing.len(), MANY as usize + 1);
+    assert!(session.streams.iter().all(|(_, stream)| !stream.pending.is_empty()));
     let began = std::time::Instant::now();
     receive(&mut session, |out| (1..=MANY).for_each(|call| frame::write_reset(2 * call + 1, Reason::NoError, out)));
     let took = began.elapsed();
-    assert_eq!((session.streams.len(), session.outgoing.len()), (1, 1));
+    assert_eq!(session.streams.len(), 1);
     assert!(took < Duration::from_secs(20), "{took:?}");
 }
 
-/// A new initial window also applies to streams that are open already, but the change must not walk over all of them.
-#[test]
-fn changing_the_window_of_very_many_streams_takes_no_time() {
+/// A new initial window also applies to streams that are open already, so `h2` walks over all of them. A client must
+/// not be able to repeat that without end. The clock is paused, so that all changes fall into one second.
+#[tokio::test(start_paused = true)]
+async fn changing_the_window_of_very_many_streams_is_rate_limited() {
     let mut session = with_many_answers(&[(4, 0)]);
-    let began = std::time::Instant::now();
-    receive(&mut session, |out| (0..10_000).for_each(|turn| frame::write_settings(&[(4, turn % 2)], out)));
-    let took = began.elapsed();
-    assert!(took < Duration::from_secs(20), "{took:?}");
-    session.out.clear();
-    // A larger initial window still unblocks all streams.
+    // A larger initial window unblocks all streams.
     receive(&mut session, |out| {
         frame::write_settings(&[(4, 1 << 20)], out);
         frame::write_window_update(0, 1 << 30, out);
@@ -627,4 +680,8 @@ fn changing_the_window_of_very_many_streams_takes_no_time() {
         session.out.clear();
     }
     assert_eq!(sent, MANY as usize);
+    receive(&mut session, |out| (0..10_000).for_each(|turn| frame::write_settings(&[(4, turn % 2)], out)));
+    let changes = frames(&session.out).filter(|(header, _)| header.kind == kind::SETTINGS).count();
+    assert!(changes < 10, "{changes}");
+    assert_eq!(go_away(&session.out), Some(Reason::EnhanceYourCalm as u32));
 }

@@ -1,7 +1,6 @@
 //! Frame-by-frame tests of the protocol rules that ordinary clients never exercise.
 
 use super::*;
-use crate::hpack;
 use crate::session::{OUT_BYTES_MAX, REPLY_BYTES_MAX, Session};
 
 const END_BOTH: u8 = flag::END_HEADERS | flag::END_STREAM;
@@ -23,37 +22,6 @@ async fn headers_in_pieces_padding_and_trailers_are_understood() {
     client.write(kind::HEADERS, END_BOTH, 1, &trailers);
     client.send().await;
     client.assert_answered(1, b"in pieces").await;
-}
-
-#[tokio::test]
-async fn cached_headers_are_valid_until_the_table_changes() {
-    let mut client = Client::new().await;
-    let indexed = |path: &str| {
-        let mut block = vec![0x83, 0x86, 0x44];
-        hpack::write_text(path.as_bytes(), &mut block);
-        block
-    };
-    let by_number = [0x83, 0x86, 0x80 | 62];
-    client.write(kind::HEADERS, flag::END_HEADERS, 1, &indexed("/Echo"));
-    client.write(kind::DATA, flag::END_STREAM, 1, &enveloped(b"1"));
-    for stream in [3, 5] {
-        client.write(kind::HEADERS, flag::END_HEADERS, stream, &by_number);
-        client.write(kind::DATA, flag::END_STREAM, stream, &enveloped(b"x"));
-    }
-    client.write(kind::HEADERS, flag::END_HEADERS, 7, &indexed("/Fail"));
-    client.write(kind::DATA, flag::END_STREAM, 7, &enveloped(b"1"));
-    client.write(kind::HEADERS, flag::END_HEADERS, 9, &by_number);
-    client.write(kind::DATA, flag::END_STREAM, 9, &enveloped(b"x"));
-    client.send().await;
-    client.assert_answered(1, b"1").await;
-    client.assert_answered(3, b"x").await;
-    client.assert_answered(5, b"x").await;
-    for stream in [7, 9] {
-        let (header, payload) = client.receive().await;
-        assert_eq!((header.stream, header.flags), (stream, END_BOTH));
-        let payload = String::from_utf8_lossy(&payload);
-        assert!(payload.contains("100%25%20%22lost%22") && payload.contains("grpc-status\x015"), "{payload:?}");
-    }
 }
 
 #[tokio::test]
@@ -89,29 +57,6 @@ async fn changing_send_windows_are_respected() {
     assert_eq!(client.receive().await.0.flags, END_BOTH);
 }
 
-/// After a client asks for a smaller header table, the server's next header block must begin with a table size update.
-/// That holds even if the block is the trailers of a response that has already begun.
-#[tokio::test]
-async fn a_smaller_header_table_is_confirmed_once() {
-    let mut client = Client::with(&[(4, 0)], 100).await;
-    let is_confirmed = async |client: &mut Client| {
-        let mut received = client.receive().await;
-        while received.0.kind != kind::HEADERS {
-            received = client.receive().await;
-        }
-        received.1[0] == hpack::NO_TABLE
-    };
-    client.write_call(1, "/Large", &100u32.to_be_bytes());
-    client.send().await;
-    assert!(!is_confirmed(&mut client).await);
-    frame::write_settings(&[(1, 0), (4, 1000)], &mut client.out);
-    client.send().await;
-    assert!(is_confirmed(&mut client).await);
-    client.write_call(3, "/Echo", b"x");
-    client.send().await;
-    assert!(!is_confirmed(&mut client).await);
-}
-
 #[tokio::test]
 async fn streams_above_the_limit_are_refused_and_others_continue() {
     let mut client = Client::with(&[], 2).await;
@@ -120,6 +65,8 @@ async fn streams_above_the_limit_are_refused_and_others_continue() {
     }
     client.send().await;
     client.assert_reset(5, Reason::RefusedStream).await;
+    // The answer to the refused call's DATA frame.
+    client.assert_reset(5, Reason::StreamClosed).await;
     assert_eq!(client.echo.in_flight(), 2);
     frame::write_reset(1, Reason::NoError, &mut client.out);
     client.write_call(7, "/Echo", b"y");
@@ -130,102 +77,32 @@ async fn streams_above_the_limit_are_refused_and_others_continue() {
     client.assert_answered(3, b"x").await;
 }
 
-/// A connection error ends the connection, with the right error code.
+/// A connection error ends the connection and its calls, even if the offending frame never arrives completely.
 #[tokio::test]
-async fn errors_of_the_connection_end_it() {
-    type Write = fn(&mut Client);
-    let violations: [(Reason, Write); 22] = [
-        (Reason::FrameSize, |client| client.write(kind::DATA, 0, 1, &[0; (16 << 10) + 1])),
-        (Reason::FrameSize, |client| client.write(kind::PING, 0, 0, &[0; 7])),
-        (Reason::FrameSize, |client| client.write(kind::SETTINGS, 0, 0, &[0; 5])),
-        (Reason::FrameSize, |client| client.write(kind::SETTINGS, flag::ACK, 0, &[0; 6])),
-        (Reason::FrameSize, |client| client.write(kind::WINDOW_UPDATE, 0, 0, &[0; 3])),
-        (Reason::FrameSize, |client| client.write(kind::RST_STREAM, 0, 1, &[0; 3])),
-        (Reason::Protocol, |client| client.write(kind::RST_STREAM, 0, 1, &[0; 4])),
-        (Reason::Protocol, |client| client.write(kind::DATA, 0, 0, b"x")),
-        (Reason::Protocol, |client| client.write(kind::DATA, 0, 1, b"x")),
-        (Reason::Protocol, |client| client.write(kind::HEADERS, END_BOTH, 0, &fuzz::request("/Echo"))),
-        (Reason::Protocol, |client| client.write(kind::HEADERS, END_BOTH, 2, &fuzz::request("/Echo"))),
-        (Reason::Protocol, |client| client.write(kind::HEADERS, END_BOTH | flag::PADDED, 1, &[9, 0])),
-        (Reason::Protocol, |client| client.write(kind::SETTINGS, 0, 1, b"")),
-        (Reason::Protocol, |client| client.write(kind::PUSH_PROMISE, 0, 1, b"")),
-        (Reason::Protocol, |client| client.write(kind::CONTINUATION, 0, 1, b"")),
-        (Reason::Protocol, |client| client.write(kind::WINDOW_UPDATE, 0, 0, &[0; 4])),
-        (Reason::Protocol, |client| frame::write_settings(&[(2, 2)], &mut client.out)),
-        (Reason::Protocol, |client| frame::write_settings(&[(5, 1)], &mut client.out)),
-        (Reason::FlowControl, |client| frame::write_settings(&[(4, 1 << 31)], &mut client.out)),
-        (Reason::FlowControl, |client| frame::write_window_update(0, (1 << 31) - 1, &mut client.out)),
-        (Reason::Compression, |client| client.write(kind::HEADERS, END_BOTH, 1, &[0x80])),
-        (Reason::Protocol, |client| {
-            client.write(kind::HEADERS, 0, 1, &[0x83]);
-            client.write(kind::PING, 0, 0, &[0; 8]);
-        }),
-    ];
-    for (number, (reason, write)) in violations.into_iter().enumerate() {
-        let mut client = Client::new().await;
-        write(&mut client);
-        client.send().await;
-        println!("case {number}");
-        client.assert_gone(reason).await;
-        drop(client.pipe);
-        client.served.await.unwrap().unwrap();
-    }
-}
-
-#[tokio::test]
-async fn settings_come_first() {
-    let (mut pipe, served) = serve(Echo::default(), transport(100), CancellationToken::new());
-    let mut out = Vec::new();
-    frame::write_ping(0, [0; 8], &mut out);
-    pipe.write_all(&out).await.unwrap();
-    let mut output = Vec::new();
-    pipe.read_to_end(&mut output).await.unwrap();
-    assert_eq!(output.last(), Some(&(Reason::Protocol as u8)));
-    drop(pipe);
-    served.await.unwrap().unwrap();
-}
-
-/// A stream error ends only that stream.
-#[tokio::test]
-async fn errors_of_a_stream_reset_it() {
+async fn an_error_of_the_connection_ends_it() {
     let mut client = Client::new().await;
-    let malformed = |field: (&[u8], &[u8])| {
-        let mut block = fuzz::request("/Stream");
-        hpack::write_header(field.0, field.1, &mut block);
-        block
-    };
-    for (stream, field) in [(1, (&b"Upper"[..], &b"x"[..])), (3, (b":path", b"/")), (5, (b"connection", b"close"))] {
-        client.write(kind::HEADERS, flag::END_HEADERS, stream, &malformed(field));
-        client.send().await;
-        client.assert_reset(stream, Reason::Protocol).await;
-    }
-    client.write(kind::HEADERS, flag::END_HEADERS, 7, &malformed((b"x", b"a\nb")));
+    client.write_call(1, "/Hold", b"x");
+    frame::write_header(kind::DATA, 0, 1, 1 << 20, &mut client.out);
     client.send().await;
-    client.assert_reset(7, Reason::Protocol).await;
-    for (stream, flags) in [(9, flag::END_STREAM), (11, 0)] {
-        client.write_call(stream, "/Hold", b"x");
-        client.write(kind::DATA, flags, stream, b"more");
-        client.send().await;
-        client.assert_reset(stream, Reason::StreamClosed).await;
-    }
-    client.write_call(13, "/Hold", b"x");
-    client.write(kind::WINDOW_UPDATE, 0, 13, &[0; 4]);
-    client.write_call(15, "/Hold", b"x");
-    frame::write_window_update(15, (1 << 31) - 1, &mut client.out);
+    client.assert_gone(Reason::FrameSize).await;
+    assert_eq!(client.echo.in_flight(), 0);
+    drop(client.pipe);
+    client.served.await.unwrap().unwrap();
+}
+
+/// A stream error ends only that stream, and cancels its call.
+#[tokio::test]
+async fn an_error_of_a_stream_resets_it() {
+    let mut client = Client::new().await;
+    client.write_call(1, "/Hold", b"x");
     client.send().await;
-    client.assert_reset(13, Reason::Protocol).await;
-    client.assert_reset(15, Reason::FlowControl).await;
-    client.write(kind::PRIORITY, 0, 17, &[0; 4]);
+    client.assert_silence().await;
+    frame::write_window_update(1, (1 << 31) - 1, &mut client.out);
     client.send().await;
-    client.assert_reset(17, Reason::FrameSize).await;
-    // Late frames of closed streams, and frames of unknown types, are ignored.
-    client.write(kind::DATA, 0, 9, b"late");
-    client.write(kind::WINDOW_UPDATE, 0, 9, &[0, 0, 0, 1]);
-    frame::write_reset(9, Reason::NoError, &mut client.out);
-    client.write(0xfa, 0xff, 99, b"unknown");
-    client.write_call(19, "/Echo", b"well");
+    client.assert_reset(1, Reason::FlowControl).await;
+    client.write_call(3, "/Echo", b"well");
     client.send().await;
-    client.assert_answered(19, b"well").await;
+    client.assert_answered(3, b"well").await;
     assert_eq!(client.echo.in_flight(), 0);
 }
 
@@ -239,21 +116,28 @@ async fn the_size_of_a_header_block_is_limited() {
     client.send().await;
     client.assert_gone(Reason::EnhanceYourCalm).await;
 
-    // A short block that decodes to very long headers: it adds a table entry of 4000 bytes, and each of its last 5000
+    // A short block that decodes to very long headers: it adds a table entry of 4000 bytes, and each of its last 50
     // bytes refers to that entry.
     let mut client = Client::new().await;
     let mut block = fuzz::request("/Echo");
     block.push(0x40);
     hpack::write_text(b"x", &mut block);
     hpack::write_text(&[b'y'; 4000], &mut block);
-    block.resize(block.len() + 5000, 0x80 | 62);
+    block.resize(block.len() + 50, 0x80 | 62);
     client.write(kind::HEADERS, END_BOTH, 1, &block);
     client.write_call(3, "/Echo", b"x");
     client.send().await;
     let (header, payload) = client.receive().await;
     assert_eq!((header.stream, header.flags), (1, END_BOTH));
-    assert!(String::from_utf8_lossy(&payload).contains("431"));
+    // `:status: 431`, with the value in Huffman code.
+    assert_eq!(payload, [0x48, 0x83, 0x69, 0x90, 0xff]);
     client.assert_answered(3, b"x").await;
+
+    // Headers that exceed the limit many times over end the connection.
+    block.resize(block.len() + 5000, 0x80 | 62);
+    client.write(kind::HEADERS, END_BOTH, 5, &block);
+    client.send().await;
+    client.assert_gone(Reason::EnhanceYourCalm).await;
 }
 
 #[tokio::test]
@@ -311,7 +195,7 @@ async fn rapid_stream_errors_close_the_connection() {
     let mut client = Client::new().await;
     for stream in (1..4000).step_by(2) {
         client.write_call(stream, "/Hold", b"x");
-        client.write(kind::WINDOW_UPDATE, 0, stream, &[0; 4]);
+        frame::write_window_update(stream, (1 << 31) - 1, &mut client.out);
     }
     // The write may fail, because the server disconnects before it has read everything.
     let _ = client.pipe.write_all(&client.out).await;

@@ -12,8 +12,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::Handler;
 use super::connection::{Connection, Transport};
-use super::frame::{self, HEADER_BYTES, Header, Reason, flag, kind};
-use super::fuzz::{self, Echo, enveloped};
+use super::fuzz::frame::{self, HEADER_BYTES, Header, Reason, flag, kind};
+use super::fuzz::{self, Echo, enveloped, hpack};
 
 const PIPE_BYTES: usize = 64 << 10;
 

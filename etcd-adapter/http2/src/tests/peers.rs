@@ -9,7 +9,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::*;
-use crate::{Fields, RequestBody};
+use crate::RequestBody;
 
 async fn connect<A: Handler>(handler: A, builder: &Builder) -> SendRequest<Bytes> {
     let (mut pipe, _) = serve(handler, transport(10_000), CancellationToken::new());
@@ -142,8 +142,8 @@ struct Teapot;
 impl Handler for Teapot {
     type Call = ();
 
-    fn unary(&self, headers: &Fields) -> Option<()> {
-        headers.iter().any(|(_, value)| value == b"/Panic").then_some(())
+    fn unary(&self, request: &Request<()>) -> Option<()> {
+        (request.uri().path() == "/Panic").then_some(())
     }
 
     fn message_bytes_max(&self) -> usize {

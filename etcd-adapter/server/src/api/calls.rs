@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd_http2::frame::{GRPC_PREFIX_BYTES, number};
+use etcd_http2::grpc::{GRPC_PREFIX_BYTES, number};
 use etcd_replica::metrics::declared::*;
 use etcd_replica::metrics::{self, Histogram};
 use http::{HeaderMap, Response};

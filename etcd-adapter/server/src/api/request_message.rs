@@ -7,7 +7,7 @@
 use std::io::Read;
 
 use bytes::Bytes;
-use etcd_http2::frame::{GRPC_PREFIX_BYTES, number};
+use etcd_http2::grpc::{GRPC_PREFIX_BYTES, number};
 use etcd_http2::memory::requests::{ARRIVAL_TIMEOUT, COPIES, SMALL_BYTES};
 use etcd_http2::memory::{Charge, Hold};
 use futures::StreamExt;

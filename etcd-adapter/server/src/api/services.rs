@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use etcd_http2::frame::GRPC_PREFIX_BYTES;
+use etcd_http2::grpc::GRPC_PREFIX_BYTES;
 use etcd_http2::memory::Charge;
 use etcd_replica::auth::Credentials;
 use futures::StreamExt;

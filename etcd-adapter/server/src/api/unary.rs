@@ -1,5 +1,5 @@
 //! Fast path for the unary calls of KV and Lease, which make up most calls. It turns the request bytes into the
-//! response bytes without creating a task, a body or a header map.
+//! response bytes without creating a task or a body.
 //!
 //! [`Services::call`] is the general path, and handles every call that the fast path declines. Both paths have the same
 //! semantics, metrics and errors.
@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
-use etcd_http2::Fields;
 use etcd_replica::auth::{Credentials, token_of};
 use futures::future::BoxFuture;
 use prost::Message;
@@ -80,13 +79,19 @@ fn method(path: &str) -> Option<Method> {
 impl Services {
     /// Parses the headers of a unary call. Returns `None`, which leaves the call to [`Services::call`], if the fast
     /// path does not handle the method, or if a header is malformed or needs special handling, such as compression.
-    pub fn unary(&self, fields: &Fields) -> Option<Unary> {
-        let (mut found, mut is_grpc, mut leader_required, mut version) = (None, false, false, None);
+    pub fn unary(&self, request: &http::Request<()>) -> Option<Unary> {
+        let path = request.uri().path();
+        let method = method(path)?;
+        if request.method() != http::Method::POST || request.uri().query().is_some() {
+            return None;
+        }
+        let mut is_grpc = false;
+        let mut leader_required = false;
+        let mut version = None;
         let (mut timeout, mut token) = (None, None);
-        for (name, value) in fields.iter() {
-            match name {
-                b":path" => found = std::str::from_utf8(value).ok().and_then(|path| Some((path, method(path)?))),
-                b":method" if value != b"POST" => return None,
+        for (name, value) in request.headers() {
+            let value = value.as_bytes();
+            match name.as_str().as_bytes() {
                 b"content-type" => is_grpc = headers::is_grpc(value),
                 b"grpc-encoding" if value != b"identity" => return None,
                 b"client-api-version" if !value.iter().all(|byte| matches!(byte, b' '..=b'~' | b'\t')) => return None,
@@ -100,7 +105,9 @@ impl Services {
                 _ => {}
             }
         }
-        let (path, method) = found.filter(|_| is_grpc && !self.shared.replica.is_offline)?;
+        if !is_grpc || self.shared.replica.is_offline {
+            return None;
+        }
         let client = self.shared.calls.clients.of(version);
         Some(Unary { method, metrics: calls::method(path), leader_required, client, timeout, token })
     }

@@ -10,8 +10,8 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use etcd_http2::PREFACE;
 use etcd_http2::connection::Transport;
-use etcd_http2::frame::PREFACE;
 use etcd_http2::memory::Budget;
 use etcd_replica::auth::{CommonName, Credentials};
 use etcd_replica::config::Http;
@@ -289,8 +289,8 @@ struct Http2Handler(Arc<ConnectionHandler>);
 impl etcd_http2::Handler for Http2Handler {
     type Call = Unary;
 
-    fn unary(&self, headers: &etcd_http2::Fields) -> Option<Unary> {
-        self.0.front.services.as_ref().and_then(|services| services.unary(headers))
+    fn unary(&self, request: &Request<()>) -> Option<Unary> {
+        self.0.front.services.as_ref().and_then(|services| services.unary(request))
     }
 
     fn message_bytes_max(&self) -> usize {

@@ -1,7 +1,7 @@
 //! One client floods its socket with HTTP/2 frames of one kind, while a second client makes ordinary calls.
 
-use etcd_http2::frame::{self, PREFACE, Reason, flag, kind, setting};
-use etcd_http2::{fuzz, hpack};
+use etcd_http2::fuzz::frame::{self, PREFACE, Reason, flag, kind, setting};
+use etcd_http2::fuzz::{self, hpack};
 use etcd_replica::config::Config;
 use local_cluster::eventually;
 use proto::etcd::RangeRequest;

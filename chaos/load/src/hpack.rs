@@ -1,6 +1,5 @@
 //! Header compression (HPACK, RFC 7541). The decoder implements the whole RFC and keeps an exact copy of the peer's
-//! dynamic table, because an index that is off by one would turn one header into another. The encoder uses no dynamic
-//! table.
+//! dynamic table, because an index that is off by one would turn one header into another.
 
 use std::collections::VecDeque;
 
@@ -8,8 +7,6 @@ use super::huffman;
 
 /// Largest dynamic table of a peer, in bytes. This is the protocol's default, and our settings do not raise it.
 pub const TABLE_BYTES_MAX: usize = 4096;
-/// The instruction that sets the size of the sender's dynamic table to 0. It goes at the beginning of a block.
-pub const NO_TABLE: u8 = 0x20;
 /// Overhead in bytes that the RFC adds to the name and value of each table entry.
 const ENTRY_BYTES: usize = 32;
 /// After a block, each buffer for decoded text shrinks to this many bytes. Enough for the tokens of most clients.
@@ -28,7 +25,6 @@ pub struct Decoder {
     bytes: usize,
     /// The table size that the peer has chosen, at most [`TABLE_BYTES_MAX`].
     limit: usize,
-    generation: u64,
     /// Buffers for Huffman-decoded names and values.
     decoded: [Vec<u8>; 2],
 }
@@ -52,24 +48,11 @@ impl Entry {
 
 impl Default for Decoder {
     fn default() -> Self {
-        Decoder {
-            table: VecDeque::new(),
-            bytes: 0,
-            limit: TABLE_BYTES_MAX,
-            generation: 0,
-            decoded: [Vec::new(), Vec::new()],
-        }
+        Decoder { table: VecDeque::new(), bytes: 0, limit: TABLE_BYTES_MAX, decoded: [Vec::new(), Vec::new()] }
     }
 }
 
 impl Decoder {
-    /// A counter that rises with every change of the table. While it stays the same, equal blocks decode to equal
-    /// headers. If decoding a block left the counter unchanged, the block does not change the table. So a caller may
-    /// reuse the result for an equal block, and skip decoding it.
-    pub fn generation(&self) -> u64 {
-        self.generation
-    }
-
     /// Decodes a block. Calls `on_header` with the name and the value of each header.
     pub fn read(&mut self, mut block: &[u8], mut on_header: impl FnMut(&[u8], &[u8])) -> Result<(), BadBlock> {
         let mut begun = false;
@@ -87,7 +70,6 @@ impl Decoder {
                         return Err(BadBlock);
                     }
                     self.limit = limit;
-                    self.generation += 1;
                     self.evict(0);
                     continue;
                 }
@@ -118,7 +100,6 @@ impl Decoder {
     }
 
     fn insert(&mut self, entry: Entry) {
-        self.generation += 1;
         self.evict(entry.counted());
         if entry.counted() <= self.limit {
             self.bytes += entry.counted();
@@ -196,22 +177,6 @@ pub fn write_integer(flags: u8, bits: u32, value: usize, out: &mut Vec<u8>) {
 pub fn write_text(text: &[u8], out: &mut Vec<u8>) {
     write_integer(0, 7, text.len(), out);
     out.extend_from_slice(text);
-}
-
-/// Writes a header that the peer does not add to its table.
-pub fn write_header(name: &[u8], value: &[u8], out: &mut Vec<u8>) {
-    out.push(0);
-    write_text(name, out);
-    write_text(value, out);
-}
-
-/// Writes the `:status` header of a response.
-pub fn write_status(status: u16, out: &mut Vec<u8>) {
-    let text = status.to_string();
-    match STATIC.iter().position(|known| *known == (":status", text.as_str())) {
-        Some(at) => write_integer(0x80, 7, at + 1, out),
-        None => write_header(b":status", text.as_bytes(), out),
-    }
 }
 
 /// The static table of the RFC. Its first index is 1.
@@ -334,13 +299,10 @@ mod tests {
         write_text(b"name", &mut block);
         write_text(b"value", &mut block);
         read(&mut decoder, &block).unwrap();
-        let before = decoder.generation();
         assert_eq!(read(&mut decoder, &[0x80 | 62]), headers_of(&[("name", "value")]));
-        assert_eq!(decoder.generation(), before);
         let mut huge = vec![0x40 | 62];
         write_text(&[b'y'; 4096], &mut huge);
         read(&mut decoder, &huge).unwrap();
-        assert!(decoder.generation() > before);
         assert_eq!(read(&mut decoder, &[0x80 | 62]), Err(BadBlock));
         read(&mut decoder, &block).unwrap();
         assert_eq!(read(&mut decoder, &[0x20, 0x80 | 62]), Err(BadBlock), "the peer has emptied its table");
@@ -368,26 +330,26 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn no_bytes_break_the_decoder(blocks: Vec<Vec<u8>>) {
-            let mut decoder = Decoder::default();
-            for block in blocks {
-                let _ = decoder.read(&block, |_, _| {});
-                prop_assert!(decoder.bytes <= TABLE_BYTES_MAX);
+            #[test]
+            fn no_bytes_break_the_decoder(blocks: Vec<Vec<u8>>) {
+                let mut decoder = Decoder::default();
+                for block in blocks {
+                    let _ = decoder.read(&block, |_, _| {});
+                    prop_assert!(decoder.bytes <= TABLE_BYTES_MAX);
+                }
             }
-        }
 
-        #[test]
-        fn encoding_and_decoding_round_trip(headers: Vec<(Vec<u8>, Vec<u8>)>, status in 100u16..600) {
-            let mut block = Vec::new();
-            write_status(status, &mut block);
-            for (name, value) in &headers {
-                write_header(name, value, &mut block);
+            #[test]
+            fn encoding_and_decoding_round_trip(headers: Vec<(Vec<u8>, Vec<u8>)>) {
+                let mut block = Vec::new();
+                for (name, value) in &headers {
+                    block.push(0);
+    write_text(name, &mut block);
+    write_text(value, &mut block);
+                }
+                let mut read = Vec::new();
+                Decoder::default().read(&block, |name, value| read.push((name.to_vec(), value.to_vec()))).unwrap();
+                prop_assert_eq!(read, headers);
             }
-            let mut read = Vec::new();
-            Decoder::default().read(&block, |name, value| read.push((name.to_vec(), value.to_vec()))).unwrap();
-            prop_assert_eq!(&read[0], &(b":status".to_vec(), status.to_string().into_bytes()));
-            prop_assert_eq!(&read[1..], &headers[..]);
         }
-    }
 }
