@@ -125,7 +125,9 @@ mod tests {
     #[test]
     fn every_metric_that_is_read_exists() {
         let register = include_str!("../../../docs/operations/metrics.md");
-        let calls = include_str!("sample.rs").split(concat!("sum", "(\"")).skip(1);
+        // The formatter may put the first argument on a line of its own.
+        let source: String = include_str!("sample.rs").split_whitespace().collect();
+        let calls = source.split(concat!("sum", "(\"")).skip(1);
         for name in calls.filter_map(|call| call.split('"').next()) {
             let name = name.trim_end_matches("_sum").trim_end_matches("_count");
             assert!(['`', '{'].iter().any(|end| register.contains(&format!("`{name}{end}"))), "{name}");
