@@ -21,7 +21,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let configure = || tonic_prost_build::configure().bytes(".");
     // `Entry.origin` is boxed because it is rarely set, and would otherwise enlarge every entry of every append.
     let boxed = configure().boxed(".journal.v1.Entry.origin");
-    let (journal, etcd) = (protox::compile(journal, ["proto"])?, protox::compile(etcd, ["proto"])?);
+    let journal = protox::compile(journal, ["proto"])?;
+    let etcd = protox::compile(etcd, ["proto"])?;
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
     for file in journal.file.iter().chain(&etcd.file) {
         let descriptor = FileDescriptorProto { source_code_info: None, ..file.clone() };
@@ -40,7 +41,8 @@ fn schema(pool: &DescriptorPool) -> Result<String, String> {
     let mut code = String::new();
     for message in pool.all_messages() {
         let fields = message.fields().map(|field| field_entry(&field)).collect::<Result<String, _>>()?;
-        let (ident, name) = (ident(&message), message.full_name());
+        let ident = ident(&message);
+        let name = message.full_name();
         code += &format!("static {ident}: Message = Message {{ name: {name:?}, fields: &[{fields}] }};\n");
     }
     code += "/// Every method, by service.\npub static METHODS: &[Method] = &[\n";

@@ -165,15 +165,18 @@ pub fn connect(journal: &JournalConfig) -> anyhow::Result<Cluster> {
 async fn archive(run: Run) -> anyhow::Result<()> {
     let Run { to, every, checkpoint_every, keep, verify_every, metrics_listen, work, journal, recover, .. } = run;
     let journal = journal.journal()?;
-    let (archive, cluster) = (Archive::open(&to)?, connect(&journal)?);
+    let archive = Archive::open(&to)?;
+    let cluster = connect(&journal)?;
     let listener = journal_client::transport::listen(&metrics_listen).await;
     let listener = listener.with_context(|| format!("cannot listen at {metrics_listen}: choose --metrics-listen"))?;
     let recoverer = Recoverer { archive: Some(archive.clone()), ..recover.recoverer(&journal, work.clone(), true)? };
     let nodes = cluster.fresh().admin();
     let copier =
         Copier { every, checkpoint_every, keep, ..Copier::new(cluster, journal.name.clone(), archive.clone()) };
-    let (verifying, metrics) = (verify_repeatedly(&copier, verify_every, || work.begin()), &copier.metrics);
-    let (serving, reporting) = (metrics::serve(listener, metrics.clone()), copier.keep_reporting(nodes));
+    let verifying = verify_repeatedly(&copier, verify_every, || work.begin());
+    let metrics = &copier.metrics;
+    let serving = metrics::serve(listener, metrics.clone());
+    let reporting = copier.keep_reporting(nodes);
     let others = async { tokio::join!(verifying, recoverer.watch(metrics), serving, reporting) };
     copier.run(until_stopped(others)).await??;
     Ok(())
@@ -207,7 +210,8 @@ async fn list(archive: &Archive) -> anyhow::Result<()> {
         let contents = archive.contents(*timeline).await?;
         for stretch in contents.stretches() {
             let size = format!("{:.1} MB", stretch.bytes as f64 / 1e6);
-            let (from, to) = (time(stretch.from_ms), time(stretch.to_ms));
+            let from = time(stretch.from_ms);
+            let to = time(stretch.to_ms);
             row([&timeline.to_string(), name, &from, &to, &stretch.checkpoints.to_string(), &size]);
         }
     }

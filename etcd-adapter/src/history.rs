@@ -93,7 +93,8 @@ impl Scope {
         let name = match self.from.as_deref().map(|from| (from, from.strip_prefix(JOURNAL_PREFIX))) {
             Some((archive, None)) => {
                 let name = self.journal.journal().ok().map(|journal| journal.name);
-                let (timeline, name) = (self.timeline.as_deref(), name.as_ref().map(|name| name.as_str()));
+                let timeline = self.timeline.as_deref();
+                let name = name.as_ref().map(|name| name.as_str());
                 return Source::of_archive(Archive::open(archive)?, timeline, name, moment).await;
             }
             _ if self.timeline.is_some() => return Err(usage("--timeline needs an archive as --from")),
@@ -151,7 +152,9 @@ fn row([time, position, revision, change, bytes, user, manager, key]: [&str; 8])
 }
 
 fn show(Event { change, kind, value, manager }: &Event<'_>, values: Option<&Path>, json: bool) -> anyhow::Result<()> {
-    let (at, key, user) = (change.row.at, &change.row.key, Some(change.user).filter(|user| !user.is_empty()));
+    let at = change.row.at;
+    let key = &change.row.key;
+    let user = Some(change.user).filter(|user| !user.is_empty());
     let file = values.map(|dir| {
         let safe = |byte: &u8| if byte.is_ascii_alphanumeric() || b".-".contains(byte) { *byte as char } else { '_' };
         let name: String = key.iter().take(FILE_KEY_BYTES_MAX).map(safe).collect();
@@ -170,7 +173,9 @@ fn show(Event { change, kind, value, manager }: &Event<'_>, values: Option<&Path
         object.to_string()
     } else {
         let [user, manager] = [user, *manager].map(|text| printable(text.unwrap_or("-")));
-        let (position, revision, bytes) = (change.position.to_string(), at.main.to_string(), value.len().to_string());
+        let position = change.position.to_string();
+        let revision = at.main.to_string();
+        let bytes = value.len().to_string();
         row([&time(change.time_ms), &position, &revision, kind.name(), &bytes, &user, &manager, &printable(key)])
     };
     Ok(writeln!(io::stdout(), "{line}")?)

@@ -108,7 +108,8 @@ pub async fn read(source: &Path, wal_dir: Option<PathBuf>, work: &Path) -> anyho
     };
     let bytes = std::fs::metadata(&database)?.len();
     let reading = async {
-        let (store, mut line) = (Store::rocks(work, &RocksOptions::default())?, Line::new("read", bytes));
+        let store = Store::rocks(work, &RocksOptions::default())?;
+        let mut line = Line::new("read", bytes);
         Content::read(&mut reader, log, store, &mut |rows, bytes| line.show(rows, bytes)).await
     };
     reading.await.with_context(|| format!("cannot read {}", source.display()))

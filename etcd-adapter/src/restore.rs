@@ -102,7 +102,8 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
         return write_file(&content, file).with_context(|| format!("cannot write {}", file.display()));
     }
     let journal = args.journal.journal()?;
-    let (name, filling) = (&journal.name, if args.replace { FillingKind::Replacement } else { FillingKind::Copy });
+    let name = &journal.name;
+    let filling = if args.replace { FillingKind::Replacement } else { FillingKind::Copy };
     let cluster = connect(&journal)?;
     let destination = Destination::new(cluster.clone(), name.clone(), filling);
     let members = async |replaced: Option<&Description>| match replaced {
@@ -151,7 +152,8 @@ fn print(line: String) {
 impl Args {
     /// Finds out what `--from` names, and checks that the other flags suit it.
     fn kind(&self) -> anyhow::Result<Kind> {
-        let (from, path) = (&self.from, Path::new(&self.from));
+        let from = &self.from;
+        let path = Path::new(&self.from);
         let is_journal = from.starts_with(JOURNAL_PREFIX);
         let usage = |problem: &str| LoadError::Invalid(vec![problem.into()]);
         ensure!(
@@ -191,7 +193,8 @@ impl Args {
 
     /// Reads the source, and prints what it is and holds.
     async fn read(&self, kind: Kind, work: &Path) -> anyhow::Result<Content> {
-        let (from, path) = (&self.from, Path::new(&self.from));
+        let from = &self.from;
+        let path = Path::new(&self.from);
         let content = match kind {
             Kind::Entries => self.replay(work).await?,
             Kind::Adapter => {

@@ -63,7 +63,8 @@ pub async fn run(Args { check, endpoints, access, journal }: Args) -> anyhow::Re
     if hints.is_empty() && endpoints.is_empty() {
         hints.push("127.0.0.1:2379".into());
     }
-    let (name, admin) = (journal.name.as_str(), connect(&journal)?.admin());
+    let name = journal.name.as_str();
+    let admin = connect(&journal)?.admin();
     let (reports, silent) = ask_adapters(&access, name, endpoints, hints).await;
     // Ask the nodes last, because a silent adapter takes long, and their answers must be fresh.
     let answers = View::ask(&admin).await.map_err(|error| format!("{error:#}"));
@@ -114,7 +115,9 @@ async fn ask_adapters(
         ensure!(report.journal == journal, "it does not serve the journal `{journal}`: check --journal");
         Ok(report)
     };
-    let (mut reports, mut silent, mut asked) = (BTreeMap::new(), BTreeMap::new(), BTreeSet::new());
+    let mut reports = BTreeMap::new();
+    let mut silent = BTreeMap::new();
+    let mut asked = BTreeSet::new();
     let mut expected: BTreeSet<String> = endpoints.iter().map(|url| address_of(url).to_owned()).collect();
     let mut next = [endpoints, hints].concat();
     while !next.is_empty() {
@@ -150,7 +153,8 @@ fn lines(system: &System) -> Vec<String> {
     let mut adapters = Table::new(&["ADAPTER", "STATE", "ADDRESS", "TROUBLES"]);
     for it in &system.adapters {
         let troubles = it.troubles.as_ref().map(|all| if all.is_empty() { "none".into() } else { all.join(" ") });
-        let (state, troubles) = (format!("{:?}", it.state).to_lowercase(), troubles.unwrap_or("unknown".into()));
+        let state = format!("{:?}", it.state).to_lowercase();
+        let troubles = troubles.unwrap_or("unknown".into());
         adapters.row(vec![it.name.clone(), state, it.address.clone(), troubles]);
     }
     let mut partitions = Table::new(&["PARTITION", ">USED", ">SIZE", ">QUOTA", ">KEYS"]);

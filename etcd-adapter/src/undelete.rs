@@ -149,7 +149,8 @@ impl Args {
     /// Fails unless the caller is root, and the adapter serves the source's journal or a replacement of it.
     async fn check_target(&self, source: &Source) -> anyhow::Result<()> {
         let summary = self.target().await?.summary().await?;
-        let (serves, earlier) = (summary.journal(), source.description.identity());
+        let serves = summary.journal();
+        let earlier = source.description.identity();
         if serves.lineage == earlier.lineage {
             ensure!(
                 !summary.is_ephemeral,

@@ -60,7 +60,9 @@ fn print_parts(mut parts: Vec<Part>, rest: Totals, outside_bytes: u64) {
     let named = |name: &str, totals| Part { prefix: name.into(), kind: String::new(), totals };
     parts.extend((rest.versions > 0).then(|| named("(other keys)", rest)));
     let sum = |value: fn(&Totals) -> u64| parts.iter().map(|part| value(&part.totals)).sum::<u64>();
-    let (bytes, newest_bytes, keys) = (sum(|it| it.bytes), sum(|it| it.newest_bytes), sum(|it| it.keys));
+    let bytes = sum(|it| it.bytes);
+    let newest_bytes = sum(|it| it.newest_bytes);
+    let keys = sum(|it| it.keys);
     let all = Totals { bytes, newest_bytes, keys, versions: sum(|it| it.versions), changes: sum(|it| it.changes) };
     parts.push(named("in all", all));
     // The column of the kinds is left out if there are none.
@@ -77,11 +79,13 @@ fn print_parts(mut parts: Vec<Part>, rest: Totals, outside_bytes: u64) {
     );
     for part in &parts {
         let Totals { bytes, newest_bytes, keys, versions, changes } = part.totals;
-        let (rate, kind) = (per_second(changes), kind(&part.kind));
+        let rate = per_second(changes);
+        let kind = kind(&part.kind);
         println!("{bytes:>11} {newest_bytes:>11} {keys:>8} {versions:>9} {rate:>9}  {kind}{}", part.prefix);
     }
     println!("BYTES counts all versions that are not compacted, as quotas do. NEWEST counts only the newest values.");
-    let (whole, outside) = (size(bytes + outside_bytes), size(outside_bytes));
+    let whole = size(bytes + outside_bytes);
+    let outside = size(outside_bytes);
     println!("All partitions together have {whole}, including {outside} of leases and of keys outside this prefix.\n");
 }
 
@@ -89,8 +93,8 @@ fn print_keys(keys: &[Key]) {
     let width = keys.iter().filter_map(|key| key.manager.as_ref()).map(String::len).fold("MANAGER".len(), usize::max);
     println!("{:>11} {:>9} {:>9} {:>9}  {:width$}  KEY", "BYTES", "VERSIONS", "PUTS", "A SECOND", "MANAGER");
     for Key { key, puts, manager, totals: Totals { bytes, versions, changes, .. } } in keys {
-        let (puts, manager) =
-            (puts.map_or("deleted".into(), |puts| puts.to_string()), manager.as_deref().unwrap_or("-"));
+        let puts = puts.map_or("deleted".into(), |puts| puts.to_string());
+        let manager = manager.as_deref().unwrap_or("-");
         println!("{bytes:>11} {versions:>9} {puts:>9} {:>9}  {manager:width$}  {key}", per_second(*changes));
     }
     println!("These are the keys with the most versions, and then the largest. PUTS counts since a key was created.\n");

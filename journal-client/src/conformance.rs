@@ -699,7 +699,9 @@ pub async fn a_closed_journal_has_ended(journal: Arc<dyn Journal>, close: impl F
     let mut acknowledged = vec![append(&journal, "first").await];
     let checkpoint = journal.begin_checkpoint(None, 1 << 20).await.expect("begin");
     let piece = journal.checkpoint(checkpoint).append(Entry::new("piece")).await.expect("append");
-    let (position, end, hash) = (acknowledged[0], piece.next(), ContentHash(1));
+    let position = acknowledged[0];
+    let end = piece.next();
+    let hash = ContentHash(1);
     let registered = Registered { position, end, bytes: 5, hash, registered_ms: 0, tail_bytes: 0 };
     journal.finish_checkpoint(checkpoint, registered).await.expect("finish");
 

@@ -185,7 +185,8 @@ impl Shared {
                 return rejected(Reason::Conflict, format!("the journal has changed: read from {at}, then try again"));
             }
         }
-        let (bytes, max) = (entry.payload.len(), self.entry_bytes_max);
+        let bytes = entry.payload.len();
+        let max = self.entry_bytes_max;
         if bytes > max {
             return rejected(Reason::TooLarge, format!("{bytes} bytes, and {max} are allowed"));
         }
@@ -422,7 +423,8 @@ struct MemoryAppender {
 #[async_trait]
 impl Appender for MemoryAppender {
     async fn append(&self, entries: Vec<Entry>) -> Vec<Ticket> {
-        let (mut ended, mut at) = (self.ended.lock(), self.at.lock());
+        let mut ended = self.ended.lock();
+        let mut at = self.at.lock();
         let outcomes = if *ended {
             entries.iter().map(|_| Err(AppendError::Rejected(stream_ended()))).collect()
         } else {

@@ -172,7 +172,8 @@ pub fn channel(
     let address = address.to_owned();
     let timeout = options.connect_timeout;
     let channel = endpoint.connect_with_connector_lazy(tower::service_fn(move |_| {
-        let (connector, address) = (connector.clone(), address.clone());
+        let connector = connector.clone();
+        let address = address.clone();
         async move {
             let since = Instant::now();
             let connected = match tokio::time::timeout(timeout, connector.connect(&address)).await {

@@ -79,7 +79,8 @@ fn connector(tls: &Tls) -> TcpConnector {
 #[tokio::test]
 async fn both_sides_need_a_certificate_of_the_same_authority() {
     let dir = tempfile::tempdir().unwrap();
-    let (ours, theirs) = (authority(), authority());
+    let ours = authority();
+    let theirs = authority();
     let server = identity(dir.path(), "server", &["127.0.0.1"], &ours, &ours);
     let address = echo(server).await;
 
@@ -112,7 +113,8 @@ async fn the_server_certificate_must_contain_the_expected_name() {
 #[tokio::test]
 async fn valid_new_certificates_are_used_without_a_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let (old, new) = (authority(), authority());
+    let old = authority();
+    let new = authority();
     let server = identity(dir.path(), "server", &["127.0.0.1"], &old, &old);
     let client = identity(dir.path(), "client", &["client"], &old, &old);
     let address = echo(server).await;

@@ -122,7 +122,8 @@ async fn run(config: Config) -> ExitReason {
         let mut terminate = signal(SignalKind::terminate()).map_err(|error| start(error.to_string()))?;
         let mut interrupt = signal(SignalKind::interrupt()).map_err(|error| start(error.to_string()))?;
         let fatal_error = FatalError::with_watchdog();
-        let (name, manager) = (config.name.clone(), ServiceManager(config.notify_socket.clone()));
+        let name = config.name.clone();
+        let manager = ServiceManager(config.notify_socket.clone());
         let connector = AddressOverrides::around(Arc::new(connector), config.dial.clone());
         let server = Server::start(config, Env::production(Arc::new(RealFs)), connector, fatal_error).await?;
         tracing::info!(name, node = %server.node_id, address = %server.address, "listening");

@@ -129,7 +129,8 @@ impl Server {
             Drive::Tasks => None,
         };
         let identity = {
-            let (env, data_dir) = (env.clone(), data_dir.clone());
+            let env = env.clone();
+            let data_dir = data_dir.clone();
             env.clone().blocking(move || Identity::open(env, &data_dir)).await.map_err(unusable)?
         };
         check_owner(&identity.file(), &config)?;
@@ -157,7 +158,8 @@ impl Server {
             None => config.advertise.clone(),
         };
 
-        let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
+        let tasks = TaskTracker::new();
+        let stop = CancellationToken::new();
         let health = Health::default();
         // The live view (the page that shows the cluster's state) queries this node as a client would, and learns the
         // addresses of the other nodes from the answer.
@@ -210,7 +212,8 @@ impl Server {
             };
             let retirement =
                 RetirementService { retirement: retirement.clone(), logs: retired.clone(), rules: rules.clone() };
-            let (receive, send) = (limit, MESSAGE_BYTES_MAX);
+            let receive = limit;
+            let send = MESSAGE_BYTES_MAX;
             let journal = JournalServer::new(JournalService(gate.clone()));
             let journal = journal.max_decoding_message_size(receive).max_encoding_message_size(send);
             let catalogue = CatalogueServer::new(CatalogueService(gate.clone()));
@@ -406,7 +409,8 @@ impl Opening {
             level: AtomicU32::new(1),
         });
         {
-            let (fatal_error, stop) = (self.fatal_error.clone(), self.stop.clone());
+            let fatal_error = self.fatal_error.clone();
+            let stop = self.stop.clone();
             // This task turns the first failure that a group reports into a fatal error. It must end on `stop`, because
             // the graceful shutdown waits for it. It cannot instead wait for the channel `failures` to close, because
             // the groups hold its sender and outlive the shutdown.

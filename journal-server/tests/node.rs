@@ -100,7 +100,8 @@ fn a_node_answers_while_its_log_is_stuck() {
 #[test]
 fn a_node_with_an_incomplete_directory_does_not_start() {
     let dir = tempfile::tempdir().unwrap();
-    let (file, groups) = (dir.path().join("node"), dir.path().join("groups"));
+    let file = dir.path().join("node");
+    let groups = dir.path().join("groups");
     let does_not_start = || {
         let mut command = Command::new("timeout");
         command.arg(PATIENCE.as_secs().to_string());

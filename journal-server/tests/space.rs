@@ -76,7 +76,8 @@ async fn a_node_short_of_space_reports_it_and_is_not_ready() {
 #[tokio::test]
 async fn a_leader_short_of_space_hands_over_first() {
     let nodes = Nodes::start(&["28MiB", "0", "0"]);
-    let (journal, admin) = (nodes.journal().await, nodes.client.admin());
+    let journal = nodes.journal().await;
+    let admin = nodes.client.admin();
     let id = journal.describe().await.unwrap().id;
     let small = admin.status(&nodes.addresses[0]).await.unwrap().node_id;
     let leads = async || {

@@ -58,7 +58,8 @@ impl Cluster {
 
     /// Creates the journal that adapters use by default, unless it exists. Adapters never create their journal.
     pub async fn create_adapters_journal(&self) -> anyhow::Result<()> {
-        let (name, admin) = ("kubernetes".parse()?, self.client()?.admin());
+        let name = "kubernetes".parse()?;
+        let admin = self.client()?.admin();
         let create = async || match admin.create(&name, TrimPolicy::Checkpointed, 0).await {
             Err(Error::Refused(refusal)) if refusal.reason == Reason::Exists => Ok(()),
             created => created.map(drop),

@@ -135,7 +135,8 @@ impl Cluster {
             tls::issue(&dir.join(TLS), &names)?;
         }
         let links = if options.links { make_links(&layout).await? } else { BTreeMap::new() };
-        let (mut nodes, mut borders) = (Vec::new(), Vec::new());
+        let mut nodes = Vec::new();
+        let mut borders = Vec::new();
         for (number, node) in layout.nodes.iter().enumerate() {
             let mut flags = layout.flags_of(number);
             if let Some(round_trip) = options.zones {

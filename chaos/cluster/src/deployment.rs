@@ -262,8 +262,10 @@ impl Deployment {
     /// Prepares one more server, without starting it. A member gets `--initial-cluster-state=existing`, and all members
     /// so far in `--initial-cluster`; the caller makes the `MemberAdd` call.
     pub fn add(&mut self) -> anyhow::Result<Server> {
-        let (setup, number) = (&self.setup, self.len());
-        let (name, port) = (setup.name(number), self.ports.of(number, 0));
+        let setup = &self.setup;
+        let number = self.len();
+        let name = setup.name(number);
+        let port = self.ports.of(number, 0);
         let server = if setup.has_members {
             Server::member(&name, self.dir(), port, setup.stock.as_ref())?
         } else {

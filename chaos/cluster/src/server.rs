@@ -65,7 +65,8 @@ pub(crate) struct Settings {
 
 impl Server {
     fn new(name: &str, home: PathBuf, log: PathBuf, endpoint: SocketAddr) -> Server {
-        let (settings, process) = Default::default();
+        let settings = Default::default();
+        let process = Default::default();
         Server(Arc::new(Inner { name: name.into(), home, log, endpoint, settings, process }))
     }
 

@@ -66,7 +66,8 @@ impl Renewal {
     pub fn begin(dir: &Path, nodes: &[&str]) -> anyhow::Result<Renewal> {
         let old = std::fs::read_to_string(dir.join("ca.pem"))?;
         let new = Authority::new("the next authority")?;
-        let (now, kept) = (certificate_files(dir, CLIENT), outdated(dir));
+        let now = certificate_files(dir, CLIENT);
+        let kept = outdated(dir);
         std::fs::copy(&now.cert, &kept.cert)?;
         std::fs::copy(&now.key, &kept.key)?;
         write_atomically(&kept.ca, &format!("{old}{}", new.pem))?;

@@ -50,7 +50,8 @@ impl Running {
     pub async fn wait_printed(&self, text: &str) -> anyhow::Result<()> {
         let deadline = Instant::now() + TOOL_MAX;
         loop {
-            let (runs, printed) = (self.runs(), self.printed());
+            let runs = self.runs();
+            let printed = self.printed();
             if printed.contains(text) {
                 return Ok(());
             }

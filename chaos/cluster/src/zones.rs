@@ -29,7 +29,8 @@ impl Border {
     pub fn start(address: SocketAddr, server: SocketAddr, round_trip: Duration) -> io::Result<Border> {
         let listener = TcpListener::bind(address)?;
         let border = Border { address, residents: Arc::default(), closed: Arc::default() };
-        let (residents, closed) = (border.residents.clone(), border.closed.clone());
+        let residents = border.residents.clone();
+        let closed = border.closed.clone();
         thread::spawn(move || {
             for client in listener.incoming().take_while(|_| !closed.load(Ordering::Relaxed)).flatten() {
                 let residents = residents.lock().clone();
@@ -80,7 +81,8 @@ fn socket_name(from: SocketAddr, to: SocketAddr) -> Option<String> {
 fn forward(client: TcpStream, server: TcpStream, delay: Duration) -> io::Result<()> {
     for (from, to) in [(&client, &server), (&server, &client)] {
         to.set_nodelay(true)?;
-        let (mut from, mut to) = (from.try_clone()?, to.try_clone()?);
+        let mut from = from.try_clone()?;
+        let mut to = to.try_clone()?;
         thread::spawn(move || {
             drop(if delay.is_zero() { io::copy(&mut from, &mut to).map(drop) } else { delayed(from, &to, delay) });
             to.shutdown(Shutdown::Both)
@@ -111,10 +113,12 @@ mod tests {
 
     #[test]
     fn only_a_connection_from_another_zone_is_delayed() {
-        let (ports, round_trip) = (Ports::claim().unwrap(), Duration::from_millis(50));
+        let ports = Ports::claim().unwrap();
+        let round_trip = Duration::from_millis(50);
         let server = TcpListener::bind(local(ports.of(0, 1))).unwrap();
         let _border = Border::start(local(ports.of(0, 0)), server.local_addr().unwrap(), round_trip).unwrap();
-        let (mut client, began) = (TcpStream::connect(local(ports.of(0, 0))).unwrap(), Instant::now());
+        let mut client = TcpStream::connect(local(ports.of(0, 0))).unwrap();
+        let began = Instant::now();
         client.write_all(b"?").unwrap();
         let (mut accepted, _) = server.accept().unwrap();
         accepted.read_exact(&mut [0]).unwrap();

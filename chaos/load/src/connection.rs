@@ -430,7 +430,8 @@ mod tests {
     fn frames_of(bytes: usize) -> Vec<(usize, u8)> {
         let mut out = Vec::new();
         data_frames(END_STREAM, 1, &vec![7; bytes], &mut out);
-        let (mut frames, mut rest) = (Vec::new(), &out[..]);
+        let mut frames = Vec::new();
+        let mut rest = &out[..];
         while !rest.is_empty() {
             let length = u32::from_be_bytes([0, rest[0], rest[1], rest[2]]) as usize;
             frames.push((length, rest[4]));

@@ -82,7 +82,10 @@ mod tests {
     #[test]
     fn a_repeated_request_uses_the_header_table() {
         let mut encoder = Encoder::new("127.0.0.1:2379");
-        let (mut first, mut second, mut other, mut again) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        let mut first = Vec::new();
+        let mut second = Vec::new();
+        let mut other = Vec::new();
+        let mut again = Vec::new();
         encoder.request("/etcdserverpb.KV/Put", &mut first);
         encoder.request("/etcdserverpb.KV/Put", &mut second);
         encoder.request("/etcdserverpb.KV/Range", &mut other);

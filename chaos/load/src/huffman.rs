@@ -9,7 +9,9 @@ use std::sync::LazyLock;
 /// Appends the decoded string to `out`. `None` if the code is invalid.
 pub fn decode(bytes: &[u8], out: &mut Vec<u8>) -> Option<()> {
     let tree = &*TREE;
-    let (mut at, mut length, mut all_ones) = (0u16, 0u8, true);
+    let mut at = 0u16;
+    let mut length = 0u8;
+    let mut all_ones = true;
     for bit in bytes.iter().flat_map(|byte| (0..8).rev().map(move |at| byte >> at & 1)) {
         length += 1;
         all_ones &= bit == 1;

@@ -241,7 +241,9 @@ impl Work {
     /// Processes the answer to a client's operation. Returns an error if the answer is not a success.
     pub fn answered(&mut self, client: usize, head: &[u8]) -> Result<(), &'static str> {
         let answer = Head::read(head);
-        let (profile, leases, clients) = (self.profile, &mut self.leases, self.clients.len());
+        let profile = self.profile;
+        let leases = &mut self.leases;
+        let clients = self.clients.len();
         let client = &mut self.clients[client];
         let doing = client.doing.take();
         let compared = matches!(doing, Some(Kind::Create | Kind::Update | Kind::Delete));
@@ -358,7 +360,8 @@ impl Work {
 
     fn event(&mut self, client: usize, request: &mut Vec<u8>) -> Kind {
         self.clients[client].begin_another();
-        let (run, event) = (self.run, self.clients[client].object);
+        let run = self.run;
+        let event = self.clients[client].object;
         let key = format!("/registry/events/run-{run:x}/event-{event:016}").into_bytes();
         let value = self.value(self.value_bytes);
         compare_and(key, 0, Some(value), request);
@@ -564,7 +567,8 @@ mod tests {
 
     #[test]
     fn no_two_clients_write_the_same_lease() {
-        let (mut work, mut request) = (Work::new(Profile::Kubernetes, 3000, 1, 100, 1), Vec::new());
+        let mut work = Work::new(Profile::Kubernetes, 3000, 1, 100, 1);
+        let mut request = Vec::new();
         let mut writers = std::collections::HashMap::new();
         // Enough operations for each of these clients to come back to its first Lease.
         for client in [0, 1, 2999].into_iter().cycle().take(600) {
@@ -578,7 +582,8 @@ mod tests {
     #[test]
     fn all_pages_of_a_list_have_the_revision_of_the_first() {
         let mut work = Work::new(Profile::List, 1, 1200, 100, 1);
-        let (mut request, mut seen) = (Vec::new(), Vec::new());
+        let mut request = Vec::new();
+        let mut seen = Vec::new();
         for _ in 0..4 {
             let op = work.next(0, 0, &mut request);
             let range = RangeRequest::decode(&request[..]).unwrap();

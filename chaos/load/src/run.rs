@@ -95,7 +95,8 @@ impl Driver {
     /// Writes all keys, in order.
     fn fill(&mut self, work: &mut Work) -> anyhow::Result<()> {
         let count = work.keys();
-        let (mut next, mut done) = (0, 0);
+        let mut next = 0;
+        let mut done = 0;
         let mut free: Vec<usize> = (0..self.calls.len()).rev().collect();
         let mut events = Events::with_capacity(256);
         let mut last_answer = Instant::now();
@@ -134,7 +135,8 @@ impl Driver {
         self.watch(work, plan, watchers)?;
         let is_stamped = plan.profile == Profile::Watch && watchers > 0;
         let begun = Instant::now();
-        let (from, upto) = (begun + plan.warm_up, begun + plan.warm_up + plan.length);
+        let from = begun + plan.warm_up;
+        let upto = begun + plan.warm_up + plan.length;
         let mut counters = Counters::new(plan, from, upto);
         let pacer = plan.rate.map(|rate| Pacer::start(&self.poll, rate, begun)).transpose()?;
         let mut late: VecDeque<Instant> = VecDeque::new();
@@ -247,7 +249,8 @@ impl Driver {
         self.flush()?;
         // Wait until all watches are confirmed.
         let mut events = Events::with_capacity(256);
-        let (mut created, begun) = (0, Instant::now());
+        let mut created = 0;
+        let begun = Instant::now();
         while created < watchers {
             self.poll.poll(&mut events, Some(Duration::from_millis(100)))?;
             let mut failure = None;

@@ -66,7 +66,8 @@ fn run() {
     rot(&disk, rotten);
 
     let readers = [(); 2].map(|()| {
-        let (log, committed) = (log.clone(), requests.committed.clone());
+        let log = log.clone();
+        let committed = requests.committed.clone();
         thread::spawn(move || (0..3).for_each(|_| read(&log, committed.load(Ordering::SeqCst))))
     });
     for _ in 0..12 {

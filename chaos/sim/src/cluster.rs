@@ -233,7 +233,8 @@ async fn compare(
     history: &History,
 ) -> anyhow::Result<Verdict> {
     let now = timeout(RECOVERY, journal.check_tail()).await.context("no answer to a tail check")??;
-    let (id, tail) = (journal.id().0, now.tail.0);
+    let id = journal.id().0;
+    let tail = now.tail.0;
     let deadline = Instant::now() + RECOVERY;
     let mut all: BTreeMap<u64, (u64, Kind, Bytes)> = BTreeMap::new();
     let mut start = 0;

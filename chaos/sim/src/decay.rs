@@ -75,7 +75,8 @@ impl DecayingFs {
         match rng.random_range(0..8) {
             0..3 => {
                 // The first reads of a repair copy the old file, and the later ones check the new file.
-                let (skip, times) = (rng.random_range(0..10), rng.random_range(1..5));
+                let skip = rng.random_range(0..10);
+                let times = rng.random_range(1..5);
                 log(format!("{times} reads fail after {skip} successful ones"));
                 self.disk.fail(Fault { times, ..Fault::eio(Op::Read, skip) });
             }

@@ -36,7 +36,8 @@ pub async fn leader_gone(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow:
     // A leader that answers after all was only busy. For the next minute, silence deposes no other.
     for is_first in [true, false] {
         sleep(ms(rng.random_range(2000..2200))).await;
-        let ([leader, ..], before) = (roles(cluster)?, term(cluster)?);
+        let [leader, ..] = roles(cluster)?;
+        let before = term(cluster)?;
         cluster.world.wire.freeze(leader);
         sleep(ms(800)).await;
         let is_deposed = term(cluster)? > before;
@@ -48,14 +49,16 @@ pub async fn leader_gone(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow:
 
 /// How long it takes from now until an append and a tail check have succeeded.
 async fn gap(cluster: &mut TestCluster) -> Duration {
-    let (began, reader) = (Instant::now(), cluster.journals[1].clone());
+    let began = Instant::now();
+    let reader = cluster.journals[1].clone();
     let append = async { while !matches!(cluster.append().await, Outcome::Committed(_)) {} };
     tokio::join!(append, async { while reader.check_tail().await.is_err() {} });
     began.elapsed()
 }
 
 pub async fn deaf_follower(cluster: &mut TestCluster) -> anyhow::Result<()> {
-    let ([leader, a, b], before) = (roles(cluster)?, term(cluster)?);
+    let [leader, a, b] = roles(cluster)?;
+    let before = term(cluster)?;
     // Nothing is written, so the deaf follower's log is long enough to win an election.
     for deaf in [a, b, a, b] {
         sleep(ms(4000)).await;

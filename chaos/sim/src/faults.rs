@@ -74,7 +74,8 @@ impl Faults {
 
     /// Runs `undo` after the duration `outage`, or earlier if all faults end.
     fn after(&mut self, outage: Duration, undo: impl FnOnce(&World) + Send + 'static) {
-        let (world, healing) = (self.world.clone(), self.healing.clone());
+        let world = self.world.clone();
+        let healing = self.healing.clone();
         self.outages.spawn(async move {
             healing.run_until_cancelled(sleep(outage)).await;
             undo(&world);
@@ -119,14 +120,16 @@ impl Faults {
             }
             Kind::StopWithin => {
                 let host = self.any();
-                let (steps, end) = (self.rng.random_range(0..12), [End::Kill, End::Power][self.rng.random_range(0..2)]);
+                let steps = self.rng.random_range(0..12);
+                let end = [End::Kill, End::Power][self.rng.random_range(0..2)];
                 self.log(format_args!("{host} stops within {steps} disk operations"));
                 self.world.node(host).stop_within(steps, end);
             }
             Kind::PowerOfAll | Kind::KillOfAll => self.end_all(kind, outage),
             Kind::CleanRestart => {
                 let host = self.any();
-                let (world, healing) = (self.world.clone(), self.healing.clone());
+                let world = self.world.clone();
+                let healing = self.healing.clone();
                 let outage = outage / 4;
                 self.log(format_args!("{host} is restarted"));
                 self.outages.spawn(async move {
@@ -139,8 +142,10 @@ impl Faults {
             }
             Kind::PowerInStop => {
                 let host = self.any();
-                let (world, healing) = (self.world.clone(), self.healing.clone());
-                let (steps, end) = (self.rng.random_range(0..20), self.power_end());
+                let world = self.world.clone();
+                let healing = self.healing.clone();
+                let steps = self.rng.random_range(0..20);
+                let end = self.power_end();
                 self.log(format_args!("{host} gets SIGTERM, and its power fails after {steps} disk operations"));
                 self.outages.spawn(async move {
                     let node = world.node(host);
@@ -307,7 +312,8 @@ impl Faults {
 
     fn trim(&mut self) {
         let share = self.rng.random_range(0.2..1.0);
-        let (journal, trace) = (self.journal.clone(), self.world.trace.clone());
+        let journal = self.journal.clone();
+        let trace = self.world.trace.clone();
         self.log("the journal is trimmed");
         self.outages.spawn(async move {
             let Ok(now) = journal.check_tail().await else { return };

@@ -133,7 +133,8 @@ fn ids(disk: &FaultDisk, data_dir: &Path) -> anyhow::Result<Ids> {
 
 /// The torn writes that recovery would cut.
 fn torn(disk: &FaultDisk, data_dir: &Path, groups: &[PathBuf]) -> anyhow::Result<Vec<Finding>> {
-    let (fs, ids) = (disk.fork().mount(), ids(disk, data_dir)?);
+    let fs = disk.fork().mount();
+    let ids = ids(disk, data_dir)?;
     let mut torn = Vec::new();
     for dir in groups {
         let group =

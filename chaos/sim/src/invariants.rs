@@ -116,7 +116,8 @@ impl Invariants {
 
     /// Checks the current state of a group on a node.
     pub fn check_group(&self, name: &str, group: &Group) {
-        let (progress, status) = (group.progress(), group.status());
+        let progress = group.progress();
+        let status = group.status();
         let id = group.id();
         if progress.tail_term > 0 {
             let at = progress.tail - 1;

@@ -266,9 +266,10 @@ impl SimNode {
             pace: Pace::new(move || speed.lock().next()),
             wall_clock: WallClock::new({
                 let wrong = 1_800_000_000_000 + seed % 3_600_000;
-                let (started, at) =
-                    (Instant::now(), if self.has_right_clock { self.trace.wall_clock_ms() } else { wrong });
-                let (error_ms, trace) = (self.clock_error_ms.clone(), self.trace.clone());
+                let started = Instant::now();
+                let at = if self.has_right_clock { self.trace.wall_clock_ms() } else { wrong };
+                let error_ms = self.clock_error_ms.clone();
+                let trace = self.trace.clone();
                 move || match *error_ms.lock() {
                     Some(error_ms) => trace.wall_clock_ms().saturating_add_signed(error_ms),
                     None => at + started.elapsed().as_millis() as u64,

@@ -23,7 +23,8 @@ pub async fn faults_in_repair(cluster: &mut TestCluster, rng: &mut StdRng) -> an
     cluster.load();
     sleep(Duration::from_millis(rng.random_range(0..500))).await;
     let Outcome::Committed(position) = cluster.append().await else { bail!("a healthy cluster refused an entry") };
-    let (entry, journal) = (cluster.last_own(), cluster.journals[0].id().0);
+    let entry = cluster.last_own();
+    let journal = cluster.journals[0].id().0;
     let mut hosts = cluster.operator.used();
     let has_entry = |host: &Host| group(cluster, *host).is_some_and(|group| group.progress().applied > position.0);
     eventually("all nodes have the entry", || hosts.iter().all(has_entry)).await?;
@@ -42,7 +43,8 @@ pub async fn faults_in_repair(cluster: &mut TestCluster, rng: &mut StdRng) -> an
         flip::entry(&peer.disk(), Path::new(DATA_DIR), journal, &entry)?;
     }
     if rng.random_bool(0.5) {
-        let (skip, times) = (rng.random_range(0..3), rng.random_range(1..5));
+        let skip = rng.random_range(0..3);
+        let times = rng.random_range(1..5);
         cluster.world.trace.event(format_args!("FAULT {}: {times} reads fail after {skip}", other.name));
         other.disk().fail(Fault { times, ..Fault::eio(Op::Read, skip) });
     }

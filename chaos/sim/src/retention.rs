@@ -22,7 +22,9 @@ const ERROR_MS: i64 = 14_000;
 const FORGOTTEN: Duration = Duration::from_secs(3);
 
 pub async fn wrong_clock(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Result<()> {
-    let (world, hosts, admin) = (cluster.world.clone(), cluster.operator.used(), cluster.operator.admin());
+    let world = cluster.world.clone();
+    let hosts = cluster.operator.used();
+    let admin = cluster.operator.admin();
     hosts.iter().for_each(|host| world.node(*host).set_clock_error(0));
     sleep(FORGOTTEN).await;
     let name = "aging".parse()?;

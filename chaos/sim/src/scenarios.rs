@@ -263,7 +263,8 @@ async fn commit_hint(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Res
     cluster.world.node(leader).stop_within(rng.random_range(0..10), End::Power);
     cut_off(cluster, leader, false);
     let node = cluster.world.node(leader).clone();
-    let (starts, until) = (node.starts(), Instant::now() + ms(2000));
+    let starts = node.starts();
+    let until = Instant::now() + ms(2000);
     while node.server().is_some() && node.starts() == starts {
         if Instant::now() > until {
             node.end(End::Power, "it needed fewer disk operations");
@@ -658,7 +659,9 @@ async fn above_level(cluster: &mut TestCluster) -> anyhow::Result<()> {
 }
 
 async fn upgrade(cluster: &mut TestCluster) -> anyhow::Result<()> {
-    let (nodes, admin, wait) = (cluster.operator.used(), cluster.operator.admin(), super::node::LEVEL_WAIT);
+    let nodes = cluster.operator.used();
+    let admin = cluster.operator.admin();
+    let wait = super::node::LEVEL_WAIT;
     let level = |host: Host| Some(cluster.world.node(host).server()?.groups()?.with_catalogue(|it| it.level));
     for (next, by_command) in [(LEVEL + 1, false), (LEVEL + 2, true)] {
         for host in &nodes {

@@ -417,8 +417,10 @@ impl HostNet {
         let state = switch.hosts.get(&to).copied().unwrap_or_default();
         let listener = switch.listeners.get(&to).cloned().filter(|_| state.up);
         let listener = listener.ok_or_else(|| refused("connection refused"))?;
-        let (near, far) = ((self.host, self.process), (to, state.number));
-        let (there, back) = (switch.pipe(near, far), switch.pipe(far, near));
+        let near = (self.host, self.process);
+        let far = (to, state.number);
+        let there = switch.pipe(near, far);
+        let back = switch.pipe(far, near);
         drop(switch);
         self.wire.trace.number("connection", there);
         let far_end = End::new(self.wire.clone(), there, back);

@@ -178,13 +178,15 @@ impl World {
                 for group in groups.all() {
                     self.invariants.check_group(&node.name, &group);
                     if round % 7 == u64::from(node.host.0) % 7 && group.id() != JournalId::SYSTEM.0 {
-                        let (world, group) = (self.clone(), group.clone());
+                        let world = self.clone();
+                        let group = group.clone();
                         tokio::spawn(async move {
                             let answer = async { Some(group.check_tail_anywhere().await.ok()?.tail) };
                             world.check_tail(group.id(), answer).await
                         });
                     }
-                    let (id, log) = (groups.shared().node(), group.replica().log());
+                    let id = groups.shared().node();
+                    let log = group.replica().log();
                     // Once after each start of the node, check that it has not forgotten a vote that was durable
                     // before. The log now holds the vote that recovery found, or a newer vote.
                     if seen.insert((node.host, group.id()), starts) != Some(starts) {
@@ -193,7 +195,8 @@ impl World {
                     if round % 20 == u64::from(node.host.0)
                         && let Some(vote) = log.vote()
                     {
-                        let (invariants, group) = (self.invariants.clone(), group.id());
+                        let invariants = self.invariants.clone();
+                        let group = group.id();
                         log.barrier(Box::new(move |synced| {
                             if synced.is_ok() {
                                 invariants.vote_is_durable(id, group, vote);

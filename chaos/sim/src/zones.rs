@@ -141,7 +141,8 @@ async fn unsynced(cluster: &TestCluster) -> anyhow::Result<()> {
 
 async fn lost_batch(cluster: &mut TestCluster) -> anyhow::Result<()> {
     let [l, f, g] = roles(cluster)?;
-    let (before, starts) = (cluster.world.node(f).disk().durable(), cluster.world.node(f).starts());
+    let before = cluster.world.node(f).disk().durable();
+    let starts = cluster.world.node(f).starts();
     cut_off(cluster, g, true);
     commit(cluster).await?;
     cluster.world.node(f).put_disk(before);
@@ -181,11 +182,13 @@ async fn earlier_term(cluster: &TestCluster) -> anyhow::Result<()> {
 }
 
 async fn new_node(cluster: &mut TestCluster, rng: &mut StdRng) -> anyhow::Result<()> {
-    let ([l, f, _], old) = (roles(cluster)?, cluster.operator.used());
+    let [l, f, _] = roles(cluster)?;
+    let old = cluster.operator.used();
     ensure!(cluster.operator.replace_by_spare(f), "the follower cannot be replaced now");
     let new = cluster.operator.used().into_iter().find(|host| !old.contains(host)).context("no new node")?;
     soon("the new node runs the journal", || group(cluster, new).is_some()).await?;
-    let (leader, _reader) = (running(cluster, l)?, running(cluster, new)?.tail(1));
+    let leader = running(cluster, l)?;
+    let _reader = running(cluster, new)?.tail(1);
     if rng.random_bool(0.5) {
         soon("the learner has the log", || holds(cluster, new, leader.progress().tail - 1)).await?;
     } else {
@@ -270,7 +273,8 @@ async fn snapshot(cluster: &TestCluster) -> anyhow::Result<()> {
     ensure!(moved.is_ok(), "the leadership has not moved: {moved:?}");
     cluster.world.node(f).set_speed(disk(ms(50)));
     cut_off(cluster, f, false);
-    let (follower, deadline) = (running(cluster, f)?, Instant::now() + RECOVERY);
+    let follower = running(cluster, f)?;
+    let deadline = Instant::now() + RECOVERY;
     while follower.progress().start <= at {
         let read = follower.tail(at).next().await;
         ensure!(!matches!(read, Err(TailEnd::Failed(_))), "a reader of the delivered entry got {read:?}");
@@ -294,7 +298,8 @@ async fn round_trips(cluster: &TestCluster) -> anyhow::Result<()> {
 /// counts, because a tail check may have to wait for the round of another client.
 async fn count_round_trips(cluster: &TestCluster, host: Host, most: f64) -> anyhow::Result<()> {
     let (journal, mut runs) = client_beside(cluster, host).await?;
-    let (mut writes, mut checks) = (Vec::new(), Vec::new());
+    let mut writes = Vec::new();
+    let mut checks = Vec::new();
     for number in 0..9 {
         // The pause varies, so that the tries do not fall into step with the world's own tail checks.
         sleep(ms(35 * number)).await;

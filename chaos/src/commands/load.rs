@@ -75,7 +75,8 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         commits: None,
         stop: None,
     };
-    let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+    let mut ours = Vec::new();
+    let mut theirs = Vec::new();
     for pair in 0..args.pairs as u64 {
         let side = |name: &str, plan: LoadPlan| -> anyhow::Result<Outcome> {
             let outcome = etcd_load::run(&plan)?;

@@ -161,7 +161,9 @@ async fn many(seeds: Range<u64>, args: &Args) -> anyhow::Result<()> {
     let program = std::env::current_exe().context("cannot find this program")?;
     let begun = Instant::now();
     let total = seeds.end.saturating_sub(seeds.start);
-    let (mut done, mut failed, mut slowest) = (0u64, BTreeMap::new(), (Duration::ZERO, 0));
+    let mut done = 0u64;
+    let mut failed = BTreeMap::new();
+    let mut slowest = (Duration::ZERO, 0);
     // For each kind of event: how often it happened, and in how many worlds.
     let mut happened: BTreeMap<String, (u64, u64)> = BTreeMap::new();
     let mut left = seeds.clone();

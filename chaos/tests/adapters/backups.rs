@@ -52,7 +52,8 @@ async fn mt_11_a_snapshot_and_an_archived_moment_become_journals() {
     let since = Instant::now();
     ctl.stdout(&["snapshot", "save", &snapshot]);
 
-    let (cluster, archive) = (deployment.cluster(), deployment.archive());
+    let cluster = deployment.cluster();
+    let archive = deployment.archive();
     let as_archiver = cluster.certificate_files("archiver").unwrap().journal_flags();
     let archiver = deployment.archiver(&[&["--every=100ms"][..], &as_archiver.each_ref().map(String::as_str)].concat());
     let archiver = archiver.unwrap();

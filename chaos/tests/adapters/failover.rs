@@ -165,7 +165,8 @@ async fn clients_of_a_cut_off_adapter_fail_over_and_return() {
             .for_each(|flag| adapter.remove_flag(flag));
     }
     deployment.start().await.unwrap();
-    let (first, second) = (&deployment[0], &deployment[1]);
+    let first = &deployment[0];
+    let second = &deployment[1];
     eventually("the other adapter is available as a standby", async || {
         metric_value(first, "adapter_standby_adapters").await == 1
     })
@@ -209,7 +210,8 @@ async fn au_12_a_forwarded_client_is_the_user_of_its_certificate() {
     let path = dir.path().join("rules.toml");
     write_rules(&path, None);
     let deployment = with_rules(&path, &["root", "alice"]).start().await.unwrap();
-    let (first, cluster) = (&deployment[0], deployment.cluster());
+    let first = &deployment[0];
+    let cluster = deployment.cluster();
     let Some(ctl) = Etcdctl::at(first.client_url()) else { return };
     let [root, alice] = ["root", "alice"].map(|name| ctl.with_certificate(cluster.certificate_files(name).unwrap()));
     root.add_users(None);
@@ -237,7 +239,8 @@ async fn au_12_a_forwarded_client_is_the_user_of_its_certificate() {
 #[tokio::test]
 async fn srv_7_an_adapter_whose_name_is_in_use_exits_for_good() {
     let mut deployment = Deployment::separate(1).start().await.unwrap();
-    let (other, first) = (deployment.add().unwrap(), &deployment[0]);
+    let other = deployment.add().unwrap();
+    let first = &deployment[0];
     let child = first.child("child");
     other.set_flag("name", first.name());
     other.start().unwrap();
@@ -250,9 +253,13 @@ async fn srv_7_an_adapter_whose_name_is_in_use_exits_for_good() {
 #[tokio::test]
 async fn sighup_reloads_valid_configuration_only() {
     let deployment = Deployment::separate(1).prepare().await.unwrap();
-    let (first, path) = (&deployment[0], deployment.path("adapter.yaml"));
-    let (data, journal) = (deployment.path("data"), deployment.journal_endpoints().join(","));
-    let (name, client, metrics) = (first.name(), first.client_url(), first.metrics_endpoint());
+    let first = &deployment[0];
+    let path = deployment.path("adapter.yaml");
+    let data = deployment.path("data");
+    let journal = deployment.journal_endpoints().join(",");
+    let name = first.name();
+    let client = first.client_url();
+    let metrics = first.metrics_endpoint();
     let good = format!(
         "name: {name}\ndata-dir: {data}\njournal-endpoints: {journal}\nlisten-client-urls: {client}\n\
          advertise-client-urls: {client}\nlisten-metrics-urls: http://{metrics}\nlog-format: console\n"

@@ -48,7 +48,8 @@ async fn a_huge_delete_stops_no_adapter_and_leaves_all_of_them_equal() {
         let readers = deployment.iter().map(|it| tokio::spawn(slowest_get(it.client(), serializable)));
         readers.collect::<Vec<_>>()
     };
-    let (serializable, linearizable) = (read(true), read(false));
+    let serializable = read(true);
+    let linearizable = read(false);
     let began = Instant::now();
     let (key, range_end) = everything();
     let request = DeleteRangeRequest { key, range_end, ..Default::default() };
@@ -111,7 +112,8 @@ async fn watch_deletions(client: Client, start_revision: i64) -> u64 {
 
 /// Reads a key until its value is `deleted`. Returns the number of reads, and the duration of the slowest.
 async fn slowest_get(mut client: Client, serializable: bool) -> (usize, Duration) {
-    let (mut gets, mut slowest) = (0, Duration::ZERO);
+    let mut gets = 0;
+    let mut slowest = Duration::ZERO;
     loop {
         let began = Instant::now();
         let request = RangeRequest { key: "small".into(), serializable, ..Default::default() };

@@ -64,7 +64,8 @@ fn named(message: &'static schema::Message, filled: &Field) -> Vec<&'static Fiel
 }
 
 fn protobuf(message: &'static schema::Message, shape: &[&'static Field]) -> Vec<u8> {
-    let (field, mut out) = (shape[0], Vec::new());
+    let field = shape[0];
+    let mut out = Vec::new();
     for other in named(message, field) {
         encoding::string::encode(other.number, &TENANT.to_owned(), &mut out);
     }
@@ -188,7 +189,8 @@ async fn attack_every_method(calls: fn(&Method, &str) -> Option<Vec<bytes::Bytes
     for method in schema::METHODS.iter().filter(|method| only.split(',').any(|word| method.path.ends_with(word))) {
         let flags = [format!("--max-client-memory-bytes={BUDGET_BYTES}"), "--bcrypt-cost=6".to_owned()];
         let deployment = Deployment::ephemeral().flags(flags).start().await.unwrap();
-        let (adapter, mut other) = (&deployment[0], deployment.client(0));
+        let adapter = &deployment[0];
+        let mut other = deployment.client(0);
         let token = tenant(&other).await;
         if let Some(connections) = calls(method, &token) {
             let pid = adapter.child("child").or(adapter.pid()).unwrap();

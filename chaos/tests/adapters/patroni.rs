@@ -21,9 +21,11 @@ struct Database {
 
 impl Database {
     fn start(number: usize, dir: &Path, programs: &str, deployment: &Deployment) -> Database {
-        let (rest, sql, etcd) =
-            (deployment.free_address(), deployment.free_address(), deployment.endpoints().join(","));
-        let (data, at) = (dir.join(format!("data{number}")), dir.display());
+        let rest = deployment.free_address();
+        let sql = deployment.free_address();
+        let etcd = deployment.endpoints().join(",");
+        let data = dir.join(format!("data{number}"));
+        let at = dir.display();
         let config = format!(
             "scope: test\n\
              name: pg{number}\n\

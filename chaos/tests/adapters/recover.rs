@@ -30,7 +30,8 @@ const RAISED: i64 = 1_000_000_000;
 async fn a_recovery_keeps_the_adapters_writes_and_its_clients() {
     let deployment = start(2).await;
     let nodes = deployment.cluster().nodes();
-    let (adapter, mut client) = (&deployment[0], deployment.client(0));
+    let adapter = &deployment[0];
+    let mut client = deployment.client(0);
     let process = adapter.child("child");
     put(&deployment[0], "early").await;
     wait_current(deployment.cluster(), 2).await;
@@ -76,8 +77,10 @@ async fn a_recovery_keeps_the_adapters_writes_and_its_clients() {
 /// again.
 #[tokio::test]
 async fn new_addresses_take_over_unless_the_old_majority_has_returned() {
-    let (deployment, new) = (start(1).await, Deployment::separate(0).nodes(small()).prepare().await.unwrap());
-    let (adapter, nodes) = (&deployment[0], deployment.cluster().nodes());
+    let deployment = start(1).await;
+    let new = Deployment::separate(0).nodes(small()).prepare().await.unwrap();
+    let adapter = &deployment[0];
+    let nodes = deployment.cluster().nodes();
     let both = [deployment.journal_endpoints(), new.journal_endpoints()].concat().join(",");
     adapter.set_flag("journal-endpoints", &both);
     adapter.restart().await.unwrap();
@@ -116,7 +119,8 @@ async fn new_addresses_take_over_unless_the_old_majority_has_returned() {
 #[tokio::test]
 async fn a_deposed_leaders_write_gets_a_revision_that_no_client_knows() {
     let deployment = start(1).await;
-    let (cluster, adapter) = (deployment.cluster(), &deployment[0]);
+    let cluster = deployment.cluster();
+    let adapter = &deployment[0];
     put(adapter, "early").await;
     let journal = cluster.journal("kubernetes").await.unwrap().id();
     let leader = cluster.leader_of(journal).await.unwrap();
@@ -152,10 +156,12 @@ async fn a_catalogue_without_a_majority_is_recovered_from_the_working_journal() 
     let mut options = Options { extra_nodes: 1, links: true, ..small() };
     options.flags.push("--replace-after=0s".into());
     let deployment = Deployment::separate(1).nodes(options).start().await.unwrap();
-    let (cluster, adapter) = (deployment.cluster(), &deployment[0]);
-    let (nodes, admin) = (cluster.nodes(), cluster.client().unwrap().admin());
-    let [journal, audit] =
-        [cluster.journal("kubernetes").await.unwrap().id(), cluster.journal("audit").await.unwrap().id()];
+    let cluster = deployment.cluster();
+    let adapter = &deployment[0];
+    let nodes = cluster.nodes();
+    let admin = cluster.client().unwrap().admin();
+    let journal = cluster.journal("kubernetes").await.unwrap().id();
+    let audit = cluster.journal("audit").await.unwrap().id();
     let old = cluster.status(0).await.unwrap().node_id;
     nodes[3].start().unwrap();
     eventually("n4 answers", async || cluster.status(3).await.is_ok()).await.unwrap();
@@ -203,7 +209,8 @@ async fn a_fork_ends_with_the_history_of_a_returned_node_or_of_the_majority() {
 /// and a2.
 async fn end_a_fork(continues: &str, [kept, set_aside]: [&str; 2]) {
     let deployment = start(2).await;
-    let (cluster, image) = (deployment.cluster(), deployment.path("image"));
+    let cluster = deployment.cluster();
+    let image = deployment.path("image");
     let nodes = cluster.nodes();
     let copy = |from: &Path, to: &Path| run(Command::new("cp").arg("-a").arg(from).arg(to)).unwrap();
     put(&deployment[0], "common").await;
@@ -311,7 +318,8 @@ async fn a_survivor_is_the_source_if_it_is_furthest_and_has_a_checkpoint() {
     let old = client.journal(&"kubernetes".parse().unwrap()).await.unwrap().describe().await.unwrap();
     put_beyond_the_second_adapter("lost").await;
     nodes[2].start().unwrap();
-    let (admin, survivor) = (client.admin(), nodes[2].endpoint().to_string());
+    let admin = client.admin();
+    let survivor = nodes[2].endpoint().to_string();
     eventually("the survivor retires", async || admin.retire(&survivor, &old.cluster_id).await.is_ok()).await.unwrap();
     let mut retired = std::fs::read_dir(nodes[2].dir().join("retired")).unwrap().map(|it| it.unwrap().path());
     let retired = retired.find(|dir| dir.to_string_lossy().contains(&old.cluster_id)).unwrap();

@@ -69,7 +69,8 @@ impl Machine {
             write_program(&path(name), &line);
         };
         for (name, define) in [("slowed", "-DSLOW".to_owned()), ("changed", format!("-DKEY=\"{KEY}\""))] {
-            let (library, mut cc) = (path(&format!("{name}.so")), Command::new("cc"));
+            let library = path(&format!("{name}.so"));
+            let mut cc = Command::new("cc");
             cc.args(["-shared", "-fPIC", "-O2", "-fno-builtin", "-U_FORTIFY_SOURCE", &define, "-o"]).arg(&library);
             assert!(cc.arg(repository().join("chaos/cluster/shim/bad_release.c")).status().unwrap().success());
             release(name, &library);
@@ -87,7 +88,8 @@ impl Machine {
         deployment.start().await.unwrap();
         // The load is uneven, and the canary is the busiest adapter, as in the worst case for a comparison. Each client
         // puts about 25 values a second, and reads through the third adapter.
-        let (pause, readers) = (Duration::from_millis(30), deployment[2..].to_vec());
+        let pause = Duration::from_millis(30);
+        let readers = deployment[2..].to_vec();
         let workload = Workload { pause, value_bytes: 500, keys: Some(3), readers, ..Workload::default() };
         let recorder = Recorder::start(&[0, 0, 1].map(|number| deployment[number].clone()), workload);
         Some(Machine { kind, deployment, recorder, slow_disk, running })
@@ -153,7 +155,8 @@ impl Machine {
         fs::write(&log, "").unwrap();
         let mut script = Process::spawn(command, &log).unwrap();
         loop {
-            let (ended, output) = (script.ended(), fs::read_to_string(&log).unwrap());
+            let ended = script.ended();
+            let output = fs::read_to_string(&log).unwrap();
             if let Some(status) = ended {
                 println!("{status}:\n{output}");
                 self.recorder.check_so_far(&self.deployment[2..]).await.unwrap();

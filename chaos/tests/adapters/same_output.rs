@@ -412,7 +412,8 @@ fn locks(pair: &mut Pair) {
 /// Runs `etcdctl make-mirror` from etcd to the adapter, and then from the adapter to etcd.
 async fn mirrors(pair: &mut Pair) {
     for (from, to, prefix) in [(0, 1, "mirror/there/"), (1, 0, "mirror/back/")] {
-        let (source, mirror) = (&pair.sides[from].ctl, &pair.sides[to].ctl);
+        let source = &pair.sides[from].ctl;
+        let mirror = &pair.sides[to].ctl;
         let key = |number: i32| format!("{prefix}{number}");
         (0..3).for_each(|number| drop(source.stdout(&["put", &key(number), "before"])));
         let running = RunningCommand::begin(source, &["make-mirror", mirror.endpoints(), "--prefix", prefix]);

@@ -85,7 +85,8 @@ async fn a_disk_that_node_leases_fill_is_trimmed_under_their_load() {
     let is_in_force = async || deployment[0].page("/metrics").await.unwrap().body.contains("partition=\"leases\"");
     eventually("the table is in force", is_in_force).await.unwrap();
 
-    let (refused, renewed) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    let refused = AtomicUsize::new(0);
+    let renewed = AtomicUsize::new(0);
     let renew = async |node: usize, mut client: Client| {
         loop {
             match client.put(&format!("/registry/leases/kube-node-lease/{node}"), vec![7; 20_000]).await {
@@ -144,9 +145,12 @@ fn a_sweep_needs_no_more_extra_space_than_the_reserve() {
     let mut value = vec![0u8; 20 << 10];
     rand::fill(&mut value[..]);
     // All rows can have the same value, because each is larger than a block, and blocks are compressed separately.
-    let (state, value) = (State::new(1), bytes::Bytes::from(value));
+    let state = State::new(1);
+    let value = bytes::Bytes::from(value);
     for main in 1..=REVISIONS {
-        let (at, key, mut batch) = (At::start_of(main), "k".as_bytes().into(), Batch::default());
+        let at = At::start_of(main);
+        let key = "k".as_bytes().into();
+        let mut batch = Batch::default();
         batch.add(vec![Row { at, key, value: value.clone(), create: 1, version: main, lease: 0 }], &Default::default());
         store.write(&batch.seal(&state, origin)).unwrap();
     }

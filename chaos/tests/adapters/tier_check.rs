@@ -30,7 +30,8 @@ async fn journals(cluster: &Cluster) -> Vec<String> {
 #[ignore = "run by `make soak`"]
 async fn a_check_passes_after_a_killed_one_and_leaves_nothing() {
     let deployment = Deployment::separate(0).start().await.unwrap();
-    let (cluster, dir) = (deployment.cluster(), tempfile::tempdir().unwrap());
+    let cluster = deployment.cluster();
+    let dir = tempfile::tempdir().unwrap();
     cluster.create_adapters_journal().await.unwrap();
     let before = journals(cluster).await;
     under_load(&deployment, dir.path()).await.kill().await.unwrap();
@@ -48,7 +49,8 @@ async fn a_check_passes_after_a_killed_one_and_leaves_nothing() {
 #[tokio::test]
 async fn a_check_refuses_a_cluster_in_use_and_cleans_up_if_stopped() {
     let deployment = Deployment::separate(1).start().await.unwrap();
-    let (cluster, dir) = (deployment.cluster(), tempfile::tempdir().unwrap());
+    let cluster = deployment.cluster();
+    let dir = tempfile::tempdir().unwrap();
     let before = journals(cluster).await;
     let refused = check(&deployment, dir.path(), "1s").output().await.unwrap();
     let why = String::from_utf8_lossy(&refused.stderr);

@@ -35,7 +35,8 @@ async fn deleted_keys_come_back_and_live_keys_stay() {
     let deployment = Deployment::separate(1).flags(["--max-txn-ops=64"]).start().await.unwrap();
     let Some(ctl) = Etcdctl::of(&deployment) else { return };
     let expect = |line: &str, code, text: &str| expect(&deployment, line, code, text);
-    let (recorder, mut client) = (deployment.record(), deployment.client(0));
+    let recorder = deployment.record();
+    let mut client = deployment.client(0);
     for number in 0..100 {
         client.put(&format!("/app/{number}"), "old").await.unwrap();
     }

@@ -159,7 +159,8 @@ fn promtool_confirms_a_firing_and_a_quiet_case_of_every_alert() {
     for folder in DEPLOY {
         for args in [["check", "rules", "alerts.yaml"], ["test", "rules", "alerts.test.yaml"]] {
             let checked = Command::new(programs.join("promtool")).args(args).current_dir(folder).output().unwrap();
-            let (out, err) = (String::from_utf8_lossy(&checked.stdout), String::from_utf8_lossy(&checked.stderr));
+            let out = String::from_utf8_lossy(&checked.stdout);
+            let err = String::from_utf8_lossy(&checked.stderr);
             assert!(checked.status.success(), "promtool {args:?} in {folder}:\n{out}{err}");
         }
     }
@@ -295,7 +296,8 @@ struct Prometheus {
 
 impl Prometheus {
     fn start(programs: &Path, deployment: &Deployment) -> Prometheus {
-        let (dir, cluster) = (deployment.dir(), deployment.cluster());
+        let dir = deployment.dir();
+        let cluster = deployment.cluster();
         // Shorten each rule's `for` to one second. The expressions and their windows stay as shipped.
         for (number, rules) in deployed("alerts.yaml").iter().enumerate() {
             let rules =
@@ -362,7 +364,8 @@ impl Prometheus {
     /// Runs every query of every dashboard over the whole test. Each query must return a value for at least one point
     /// in time, and none if another cluster is selected. The journey of members checks the panels of the archive.
     async fn check_dashboards(&self) {
-        let (start, end) = (self.started.to_string(), now().to_string());
+        let start = self.started.to_string();
+        let end = now().to_string();
         let mut wrong = Vec::new();
         let mut queries = Vec::new();
         for dashboard in deployed("dashboard.json") {

@@ -37,7 +37,8 @@ fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 #[tokio::test]
 async fn the_files_run_a_cluster_with_rules_and_are_renewed() {
     let cluster = Cluster::prepare(Options::default()).await.unwrap();
-    let (dir, pki) = (cluster.dir(), cluster.dir().join("pki"));
+    let dir = cluster.dir();
+    let pki = cluster.dir().join("pki");
     // The adapter's host names must not give it the rights of a node or of the administrator.
     let holders = "--node n1=127.0.0.1 --node n2=127.0.0.1 --node n3=127.0.0.1 --adapter cp1=node-n1,admin";
     journal(dir, &format!("certificates pki --valid-for 1d {holders}")).unwrap();
@@ -67,11 +68,13 @@ async fn the_files_run_a_cluster_with_rules_and_are_renewed() {
     assert_refused(call("adapter-cp1", "delete kubernetes --yes --force"), "may not administer");
 
     // The commands of the page, on the running cluster.
-    let (page, before) = (DocPage::read("USING-THE-JOURNAL.md"), files(&pki));
+    let page = DocPage::read("USING-THE-JOURNAL.md");
+    let before = files(&pki);
     let block = |text| page.block("A certificate for your program", text);
     let add_program = || journal(dir, block("--program").strip_prefix("journal ").unwrap()).unwrap();
     add_program();
-    let (rules, after) = (pki.join("rules.toml"), files(&pki));
+    let rules = pki.join("rules.toml");
+    let after = files(&pki);
     assert!(before.iter().all(|(path, content)| (after[path] == *content) != (*path == rules)));
     assert!(after[&rules].starts_with(&before[&rules]));
     add_program();
@@ -102,7 +105,8 @@ async fn the_files_run_a_cluster_with_rules_and_are_renewed() {
 #[test]
 fn a_repetition_changes_only_the_certificates() {
     let dir = tempfile::tempdir().unwrap();
-    let (dir, pki) = (dir.path(), dir.path().join("pki"));
+    let pki = dir.path().join("pki");
+    let dir = dir.path();
     // An interrupted command has left half an authority.
     fs::create_dir_all(pki.join(".part")).unwrap();
     fs::write(pki.join(".part/ca.crt"), "-----BEGIN").unwrap();

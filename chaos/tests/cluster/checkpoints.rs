@@ -76,8 +76,8 @@ async fn every_node_gets_the_checkpoints_that_replace_trimmed_entries() {
     for _ in 0..10 {
         append(&journal, &"x".repeat(100_000)).await.unwrap();
     }
-    let (leader, catalogue) =
-        (cluster.leader_of(journal.id()).await.unwrap(), cluster.leader_of(JournalId::SYSTEM).await.unwrap());
+    let leader = cluster.leader_of(journal.id()).await.unwrap();
+    let catalogue = cluster.leader_of(JournalId::SYSTEM).await.unwrap();
     wait_for_gauge(cluster.node(leader), journal.id(), "tail_bytes", 0.3e6..=1.5e6).await;
 
     // Kill a node that leads neither the journal nor the catalogue. The trim that follows the next checkpoint must not

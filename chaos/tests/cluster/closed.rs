@@ -34,7 +34,8 @@ async fn a_closed_journal_stays_closed() {
     let cluster = Cluster::start(Options { flags, extra_nodes: 1, ..Options::default() }).await.unwrap();
     let id = cluster.journal("audit").await.unwrap().id();
     let client = cluster.client().unwrap();
-    let (journal, admin) = (Arc::new(client.journal_with_id(id)), client.admin());
+    let journal = Arc::new(client.journal_with_id(id));
+    let admin = client.admin();
     // A trim makes the leader send a snapshot to the node that joins later.
     let start = journal.trim(append(&journal, "trimmed").await.unwrap().next()).await.unwrap();
     eventually("all nodes have trimmed", async || {
@@ -44,7 +45,8 @@ async fn a_closed_journal_stays_closed() {
     .await
     .unwrap();
 
-    let (filling, mut end) = (admin.begin_filling(replacement("audit")).await.unwrap(), Position::NONE);
+    let filling = admin.begin_filling(replacement("audit")).await.unwrap();
+    let mut end = Position::NONE;
     let close = async {
         // The transfer may be refused; it only has to compete with the closing.
         let (published, _) = tokio::join!(filling.publish(), admin.transfer_leader(id, None));
@@ -52,7 +54,8 @@ async fn a_closed_journal_stays_closed() {
     };
     conformance::a_closed_journal_has_ended(journal, close).await;
     let info = |name: &str| format!("journal_info{{journal=\"{}\",name=\"{name}\"}}", id.0);
-    let (old_name, new_name) = (info("audit"), info(&format!("audit.closed-{}", id.0)));
+    let old_name = info("audit");
+    let new_name = info(&format!("audit.closed-{}", id.0));
     eventually("the metrics give only the new name", async || {
         metric_value(cluster.node(0), &new_name).await == Some(1.0)
             && metric_value(cluster.node(0), &old_name).await != Some(1.0)

@@ -90,7 +90,8 @@ async fn unmount(test: &ClusterTest, number: usize) -> (NodeId, PathBuf) {
 async fn a_spare_takes_the_vote_of_a_killed_leader() {
     let mut test = begin(1, REPLACE_AFTER).await;
     let killed = test.leader().await;
-    let (old, spare) = (id_of(&test, killed).await, id_of(&test, 3).await);
+    let old = id_of(&test, killed).await;
+    let spare = id_of(&test, 3).await;
     test.cluster.node(killed).kill9();
     let view = wait_for_view(&test, "the spare votes", |view| has_role(view, spare, "voter")).await;
     assert!(has_role(&view, old, "learner"), "{view:#?}");
@@ -121,7 +122,8 @@ async fn a_spare_takes_the_vote_of_a_killed_leader() {
 async fn a_node_is_taken_in_without_its_volume_and_again_with_it() {
     let mut test = begin(0, REPLACE_AFTER).await;
     let number = test.leader().await;
-    let (node, old) = (test.cluster.node(number), id_of(&test, number).await);
+    let node = test.cluster.node(number);
+    let old = id_of(&test, number).await;
     let (new, volume) = unmount(&test, number).await;
     let view = wait_for_view(&test, "the empty node votes", |it| has_role(it, new, "voter") && is_whole(it, 3)).await;
     assert_eq!(steps(&view), ["admit", "exchange", "remove"]);

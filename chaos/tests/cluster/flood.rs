@@ -22,7 +22,8 @@ async fn flood(address: String) -> usize {
     for _ in 0..CONNECTIONS {
         let channel = channel(&address, Arc::new(FromAnotherAddress), &ChannelOptions::default()).unwrap();
         for _ in 0..REQUESTS_PER_CONNECTION {
-            let (channel, answers) = (channel.clone(), answers.clone());
+            let channel = channel.clone();
+            let answers = answers.clone();
             tokio::spawn(async move {
                 loop {
                     let request = http::Request::get("/metrics").body(Body::empty()).unwrap();

@@ -50,7 +50,8 @@ async fn the_python_example_gives_out_each_ticket_once() {
     const TICKETS: usize = 15;
     let Some(clients) = peer("python") else { return };
     let deployment = Deployment::separate(0).start().await.unwrap();
-    let (cluster, example) = (deployment.cluster(), page().block("In Python", "take_ticket"));
+    let cluster = deployment.cluster();
+    let example = page().block("In Python", "take_ticket");
     let journal = cluster.journal("tickets").await.unwrap();
     let start = |_| {
         let mut python = Command::new("python3");
@@ -73,7 +74,8 @@ async fn the_python_example_gives_out_each_ticket_once() {
 async fn go_sees_refusals_health_and_reflection() {
     let Some(programs) = peer("journal") else { return };
     let cluster = Cluster::start(Options::default()).await.unwrap();
-    let (greetings, large) = (cluster.journal("greetings").await.unwrap(), cluster.journal("large").await.unwrap());
+    let greetings = cluster.journal("greetings").await.unwrap();
+    let large = cluster.journal("large").await.unwrap();
     let first = greetings.append(Entry::new("first")).await.unwrap();
     large.append(Entry::new("trimmed")).await.unwrap();
     let start = large.trim(large.append(Entry::new(vec![7; 4 << 20])).await.unwrap()).await.unwrap();

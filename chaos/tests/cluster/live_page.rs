@@ -95,12 +95,14 @@ async fn show_three_states(setup: Setup, shape: &str) {
     }
     deployment.start().await.unwrap();
     let _archiver = deployment.has_nodes().then(|| deployment.archiver(&["--every=1s", "--verify-every=0s"]).unwrap());
-    let (first, last) = (&deployment[0], deployment.last().unwrap());
+    let first = &deployment[0];
+    let last = deployment.last().unwrap();
     for key in ["/registry/namespaces/kube-system", "/registry/pods/payroll/pod"] {
         first.client().put(key, "value").await.unwrap();
     }
     let status = |args: &[&str]| {
-        let (mut command, files) = (deployment.tool("etcd-adapter", &["status"]), first.client_certificate().unwrap());
+        let mut command = deployment.tool("etcd-adapter", &["status"]);
+        let files = first.client_certificate().unwrap();
         command.env("ETCDCTL_CACERT", files.ca).env("ETCDCTL_CERT", files.cert).env("ETCDCTL_KEY", files.key);
         if !deployment.has_nodes() {
             command.env_remove("JOURNAL_ENDPOINTS").env("ETCD_DATA_DIR", first.data_dir());
@@ -226,7 +228,8 @@ impl Browser {
             .kill_on_drop(true)
             .spawn()
             .unwrap();
-        let (requests, messages) = (process.stdin.take().unwrap(), process.stdout.take().unwrap());
+        let requests = process.stdin.take().unwrap();
+        let messages = process.stdout.take().unwrap();
         let messages = BufReader::new(messages);
         let mut browser = Browser { session: None, calls: 0, requests, messages, _process: process, _profile: profile };
         let tab = browser.call("Target.createTarget", json!({ "url": "about:blank" })).await;
@@ -296,7 +299,8 @@ impl Browser {
     async fn take_screenshot(&mut self, name: &str) {
         let Some(dir) = std::env::var_os("SCREENSHOTS") else { return };
         let layout = self.call("Page.getLayoutMetrics", json!({})).await;
-        let (width, height) = (&layout["cssContentSize"]["width"], &layout["cssContentSize"]["height"]);
+        let width = &layout["cssContentSize"]["width"];
+        let height = &layout["cssContentSize"]["height"];
         let clip = json!({ "x": 0, "y": 0, "width": width, "height": height, "scale": 1 });
         let image = self.call("Page.captureScreenshot", json!({ "clip": clip, "captureBeyondViewport": true })).await;
         let file = File::create(Path::new(&dir).join(name)).unwrap();

@@ -43,7 +43,8 @@ async fn a_wrong_address_is_refused_or_can_be_corrected() {
     cluster.node(0).set_flags([format!("--dial={LOCAL}={}", address(0))]);
     cluster.nodes().iter().for_each(|node| node.start().unwrap());
     cluster.wait_ready().await.unwrap();
-    let (journal, admin) = (cluster.journal("moving").await.unwrap(), cluster.client().unwrap().admin());
+    let journal = cluster.journal("moving").await.unwrap();
+    let admin = cluster.client().unwrap().admin();
     let node = NodeId(cluster.status(0).await.unwrap().node_id);
     cluster.node(2).kill9();
     give_leadership(&cluster, JournalId::SYSTEM, 0).await;

@@ -36,7 +36,8 @@ async fn nodes_may_be_wiped_one_by_one_as_soon_as_they_are_ready() {
 #[tokio::test]
 async fn a_node_does_not_start_on_the_directory_of_another() {
     let cluster = Cluster::start(Options::default()).await.unwrap();
-    let (first, second) = (cluster.node(0), cluster.node(1));
+    let first = cluster.node(0);
+    let second = cluster.node(1);
     [first, second].into_iter().for_each(|node| node.kill9());
     std::fs::remove_dir_all(second.dir()).unwrap();
     std::fs::rename(first.dir(), second.dir()).unwrap();

@@ -62,7 +62,8 @@ fn tls(CertificateFiles { ca, cert, key }: CertificateFiles) -> String {
 
 /// Sends these bytes, closes the sending side if `closes`, and returns all that the node sends.
 async fn exchange(node: SocketAddr, request: &[u8], closes: bool) -> String {
-    let (mut stream, mut answer) = (TcpStream::connect(node).await.unwrap(), Vec::new());
+    let mut stream = TcpStream::connect(node).await.unwrap();
+    let mut answer = Vec::new();
     stream.write_all(request).await.unwrap();
     if closes {
         stream.shutdown().await.unwrap();
@@ -75,7 +76,8 @@ async fn exchange(node: SocketAddr, request: &[u8], closes: bool) -> String {
 async fn each_request_gets_the_answer_of_the_table() {
     let flags = ["--segment-size=1MiB", "--entry-max=256KiB"].map(String::from).into();
     let cluster = Cluster::start(Options { nodes: Some(1), flags, ..Options::default() }).await.unwrap();
-    let (journal, node) = (cluster.journal("audit").await.unwrap(), cluster.node(0).endpoint());
+    let journal = cluster.journal("audit").await.unwrap();
+    let node = cluster.node(0).endpoint();
     let ask = async |flags: &str, path: &str| curl(format!("{flags} http://{node}/journals/{path}")).await;
     let file = |name: &str, content: Vec<u8>| {
         std::fs::write(cluster.dir().join(name), content).unwrap();
@@ -185,7 +187,8 @@ async fn certificates_and_rules_apply_to_http() {
     let rules = dir.path().join("rules.toml");
     std::fs::write(&rules, rule("writer", "append") + &rule("reader", "read") + &rule("operator", "administer"))
         .unwrap();
-    let (flags, extra_clients) = (vec![format!("--rules={}", rules.display())], vec!["writer".into(), "reader".into()]);
+    let flags = vec![format!("--rules={}", rules.display())];
+    let extra_clients = vec!["writer".into(), "reader".into()];
     let options = Options { nodes: Some(1), tls: true, flags, extra_clients, ..Options::default() };
     let cluster = Cluster::start(options).await.unwrap();
     cluster.journal("audit").await.unwrap();

@@ -188,7 +188,8 @@ async fn the_rules_of_a_name_apply_to_fillings_and_closed_journals(cluster: &Clu
         denied(who, client(cluster, who).admin().begin_filling(replacement("audit")).await);
     }
     let filling = client(cluster, "operator").admin().begin_filling(replacement("audit")).await.unwrap();
-    let (id, old) = (filling.journal().id(), filling.closes().unwrap().clone());
+    let id = filling.journal().id();
+    let old = filling.closes().unwrap().clone();
     let by = |who: &str, id| client(cluster, who).journal_with_id(id);
     let copied =
         Entry { origin: Some(Box::new(Origin { time_ms: 1, writer: "earlier".into() })), ..Entry::new("copy") };
@@ -241,7 +242,8 @@ async fn only_nodes_may_use_the_peer_protocol(cluster: &Cluster) {
     for node in cluster.nodes() {
         status.push(admin.status(&node.endpoint().to_string()).await.unwrap());
     }
-    let (here, other) = (NodeId(status[0].node_id), NodeId(status[1].node_id));
+    let here = NodeId(status[0].node_id);
+    let other = NodeId(status[1].node_id);
     let valid = Handshake { cluster: status[0].cluster_id.parse().unwrap(), from: other, to: here, level: 1 };
 
     let node = cluster.node(1).name();

@@ -69,7 +69,8 @@ fn table(shape: &str) -> BTreeMap<u16, Port> {
         let kind = |word| *KINDS.iter().find(|kind| **kind == word).unwrap_or_else(|| panic!("`{word}` is no kind"));
         if cell == "everyone" { KINDS.into() } else { cell.split(", ").map(kind).collect() }
     };
-    let (mut ports, mut current) = (BTreeMap::<_, Port>::new(), None);
+    let mut ports = BTreeMap::<_, Port>::new();
+    let mut current = None;
     for row in page.lines().filter(|line| line.starts_with('|')).skip(2) {
         let cells: Vec<&str> = row.split('|').map(str::trim).collect();
         let [_, name, port, reach, admitted, can, servers, _] = cells[..] else { panic!("{row}") };
@@ -92,7 +93,8 @@ fn table(shape: &str) -> BTreeMap<u16, Port> {
 impl Shape {
     /// Enables users, with a tenant whose certificate is like Kamaji's. `roots` are the names that get the role `root`.
     pub async fn enable_users(&mut self, roots: &str) {
-        let (authority, all) = (self.authorities[0], self.authorities.join(".crt "));
+        let authority = self.authorities[0];
+        let all = self.authorities.join(".crt ");
         // Where there are roles, even a tenant that names the server's host cannot answer in its place.
         let host = if self.name == "separate" { format!("-addext subjectAltName=IP:{FIRST}") } else { String::new() };
         let script = format!(
@@ -175,7 +177,8 @@ impl Shape {
     async fn try_everything(&self, tls: Option<Tls>, address: &str) -> Vec<&'static str> {
         let speaking = |protocol: &[u8]| Arc::new(Speaking(tls.clone(), protocol.to_vec()));
         let get = async |path: &str| {
-            let (mut io, mut page) = (speaking(b"http/1.1").connect(address).await.ok()?, Vec::new());
+            let mut io = speaking(b"http/1.1").connect(address).await.ok()?;
+            let mut page = Vec::new();
             io.write_all(format!("GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n").as_bytes()).await.ok()?;
             let _ = io.read_to_end(&mut page).await;
             String::from_utf8(page).ok().filter(|page| page.get(9..12) == Some("200"))
@@ -221,7 +224,8 @@ impl Shape {
     /// Starts a false server with each certificate, at the host that the certificate names, as on a machine that a node
     /// and an adapter share. Returns the kinds with which the program of `script` completes a handshake.
     async fn accepted_servers(&self, shell: &Shell, script: &str) -> BTreeSet<&'static str> {
-        let (mut addresses, mut servers) = (Vec::new(), Vec::new());
+        let mut addresses = Vec::new();
+        let mut servers = Vec::new();
         for (kind, stem) in &self.certificates {
             let listener = TcpListener::bind("0.0.0.0:0").await.unwrap();
             let host = if stem.contains("node-") { FIRST_NODE } else { FIRST };

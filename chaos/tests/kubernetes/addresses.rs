@@ -13,7 +13,8 @@ const CALLER: &str = "operator";
 #[ignore = "make test-kubernetes"]
 async fn api_servers_use_unix_sockets_and_tls() {
     let stack = Stack { plane: plane(), deployment: adapters(1).prepare().await.unwrap() };
-    let (deployment, tls) = (&stack.deployment, stack.deployment.dir().join("tls"));
+    let deployment = &stack.deployment;
+    let tls = stack.deployment.dir().join("tls");
     issue(&tls, &[ADAPTER]).unwrap();
     let serving = certificate_files(&tls, ADAPTER);
     let socket = format!("unix://{}", deployment.path("etcd.sock"));

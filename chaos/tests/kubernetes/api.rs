@@ -142,7 +142,8 @@ impl Api {
     /// Watches a collection from this version on, and passes each event to `on_event`. Returns when the watch ends.
     pub async fn watch(&self, path: &str, version: i64, mut on_event: impl FnMut(Value)) {
         let path = format!("{path}?watch&resourceVersion={version}");
-        let (mut response, mut text) = (self.send(Method::GET, &path, None).await.unwrap(), Vec::new());
+        let mut response = self.send(Method::GET, &path, None).await.unwrap();
+        let mut text = Vec::new();
         while let Ok(Some(chunk)) = response.chunk().await {
             text.extend_from_slice(&chunk);
             while let Some(end) = text.iter().position(|byte| *byte == b'\n') {

@@ -23,8 +23,10 @@ async fn every_audit_id_is_in_the_journal_although_its_leader_is_killed() {
         return local_cluster::skipped("there is no kube-apiserver");
     };
     let stack = Stack::start_under(ControlPlane::prepare(programs).unwrap(), Deployment::ephemeral()).await;
-    let (cluster, port) = (Cluster::prepare(Options::default()).await.unwrap(), stack.deployment.free_address().port());
-    let (pki, page) = (cluster.dir().join("pki"), DocPage::read("USING-THE-JOURNAL.md"));
+    let cluster = Cluster::prepare(Options::default()).await.unwrap();
+    let port = stack.deployment.free_address().port();
+    let pki = cluster.dir().join("pki");
+    let page = DocPage::read("USING-THE-JOURNAL.md");
     let folder = pki.join("program-apiserver");
     let block = |text| {
         let block = page.block("The audit log of Kubernetes", text).replace(":7400", &format!(":{port}"));
@@ -43,7 +45,8 @@ async fn every_audit_id_is_in_the_journal_although_its_leader_is_killed() {
     let address = |number: usize| format!("127.0.0.1{number}");
     shell(&block("--program"));
     for ((number, node), name) in cluster.nodes().iter().enumerate().zip(["a", "b", "c"]) {
-        let (pki, listen) = (pki.display(), format!("{},{}:{port}", node.endpoint(), address(number)));
+        let pki = pki.display();
+        let listen = format!("{},{}:{port}", node.endpoint(), address(number));
         let flags = format!(
             "--ca-file={pki}/node-{name}/ca.crt --cert-file={pki}/node-{name}/tls.crt --listen={listen} \
              --key-file={pki}/node-{name}/tls.key --tls-peer-names=journal:node:* --rules={pki}/rules.toml"
@@ -61,7 +64,8 @@ async fn every_audit_id_is_in_the_journal_although_its_leader_is_killed() {
 
     shell("journal transfer-leader audit --to n2");
     let (server, api) = Api::start(&stack, 0, &flags).await;
-    let (mut missing, mut from) = (BTreeSet::new(), 1);
+    let mut missing = BTreeSet::new();
+    let mut from = 1;
     let mut wait_for_events = async |missing: &mut BTreeSet<String>| {
         eventually("every audit id is in the journal", async || {
             for line in shell(&format!("journal tail audit --json --from {from}")).lines() {

@@ -45,12 +45,15 @@ async fn run(stock: Stock, programs: Programs) {
     let storage = Storage { endpoints, certificate_files: deployment[0].client_certificate() };
     let stack = Stack { plane: ControlPlane::prepare(programs).unwrap(), deployment };
     let (server, api) = Api::start_on(&stack, 0, &storage, &[]).await;
-    let (calls, under_way, created) = Default::default();
+    let calls = Default::default();
+    let under_way = Default::default();
+    let created = Default::default();
     let demo = Demo { server, api, stack, calls, under_way, created };
     say("Until the end, one client creates ConfigMaps, one watches them, and imitated kubelets renew their leases.");
     say("No client repeats a request. Every result below is measured now, on this machine.");
 
-    let (is_over, watched) = (Cell::new(false), RefCell::new(BTreeMap::new()));
+    let is_over = Cell::new(false);
+    let watched = RefCell::new(BTreeMap::new());
     let from = version_of(&demo.api.get(MAPS).await.unwrap());
     let watch = demo.api.watch(MAPS, from, |event| {
         let name = event["object"]["metadata"]["name"].as_str().unwrap_or_else(|| panic!("{event}"));
@@ -164,7 +167,9 @@ impl Demo {
         say("Events have a quota of their own. It is lowered here, so that it fills within seconds:");
         self.command("partitions put events 16MiB").finish().await.unwrap();
         say(format!("Leases before the flood: {}", self.take_calls().await.of_leases()));
-        let (stored, refused, began) = (Cell::new(0), Cell::new(0), Instant::now());
+        let stored = Cell::new(0);
+        let refused = Cell::new(0);
+        let began = Instant::now();
         let flood = async || {
             while began.elapsed() < FLOOD_LASTS || refused.get() == 0 {
                 let count = if is_full(self.api.event("default", 64 << 10).await) { &refused } else { &stored };

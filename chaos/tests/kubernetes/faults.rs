@@ -47,7 +47,8 @@ fn rounds() -> usize {
 /// manager must keep its lease.
 async fn faults_under_load(setup: Setup) {
     let stack = Stack::start_under(prebuilt_plane(), setup.timers(Timers::Production)).await;
-    let (mut components, mut apis) = (Vec::new(), Vec::new());
+    let mut components = Vec::new();
+    let mut apis = Vec::new();
     for number in 0..MACHINES {
         let (server, api) = Api::start(&stack, number, &[]).await;
         components.push(server);
@@ -57,7 +58,8 @@ async fn faults_under_load(setup: Setup) {
     eventually("the controller manager has its lease", async || apis[0].get(LEASE).await.is_ok()).await.unwrap();
     let lease = apis[0].get(LEASE).await.unwrap()["spec"].take();
 
-    let (load, watched) = (Load::default(), [(); MACHINES].map(|()| RefCell::new(Vec::new())));
+    let load = Load::default();
+    let watched = [(); MACHINES].map(|()| RefCell::new(Vec::new()));
     let from = version_of(&apis[0].get(MAPS).await.unwrap());
     let watches = apis.iter().zip(&watched).map(|(api, versions)| {
         Box::pin(api.watch(MAPS, from, move |event| {
@@ -85,7 +87,8 @@ async fn faults_under_load(setup: Setup) {
         status = manager.wait_end() => panic!("the controller manager has exited ({status}); {}", manager.log_end()),
     };
 
-    let (calls, written) = (load.calls.take(), load.written.take());
+    let calls = load.calls.take();
+    let written = load.written.take();
     let (of_adapters, others): (Vec<_>, Vec<_>) = calls.iter().partition(|call| call.overlaps(&freezes[call.server]));
     let summary = |calls: &[&Call]| {
         let slowest = calls.iter().map(|call| call.time.end - call.time.start).max().unwrap_or_default();
@@ -122,13 +125,15 @@ async fn faults_under_load(setup: Setup) {
 /// Kills and freezes nodes in turn: four times the leader, then a follower. Freezes each adapter once, between two of
 /// those faults. Returns for each adapter the time from its freeze to the start of its next process.
 async fn inject_faults(deployment: &Deployment) -> Vec<Range<Instant>> {
-    let (began, mut freezes) = (Instant::now(), Vec::new());
+    let began = Instant::now();
+    let mut freezes = Vec::new();
     for round in 0..rounds() {
         let node = (leader(deployment).await + usize::from(round % 5 == 4)) % MACHINES;
         fail_node(deployment, node, round % 2 == 0).await;
         if round == rounds() * (2 * freezes.len() + 1) / (2 * MACHINES) {
             let adapter = &deployment[freezes.len()];
-            let (child, frozen) = (adapter.child("child").unwrap(), Instant::now());
+            let child = adapter.child("child").unwrap();
+            let frozen = Instant::now();
             Signal::Stop.send_to(child);
             let is_replaced = async || adapter.child("child").is_some_and(|next| next != child);
             adapter.wait_until("replacing its frozen process", is_replaced).await.unwrap();
@@ -161,8 +166,10 @@ async fn fail_node(deployment: &Deployment, number: usize, kills: bool) {
 
 /// The number of the node that leads the adapters' journal.
 async fn leader(deployment: &Deployment) -> usize {
-    let (nodes, connector) = (deployment.journal_endpoints(), Arc::new(TcpConnector::new(None, false).unwrap()));
-    let (admin, mut leader) = (Cluster::new(nodes.clone(), connector, Settings::default()).unwrap().admin(), None);
+    let nodes = deployment.journal_endpoints();
+    let connector = Arc::new(TcpConnector::new(None, false).unwrap());
+    let admin = Cluster::new(nodes.clone(), connector, Settings::default()).unwrap().admin();
+    let mut leader = None;
     eventually("the journal has a leader", async || {
         for (number, node) in nodes.iter().enumerate() {
             let groups = admin.status(node).await.map(|status| status.groups).unwrap_or_default();
@@ -204,7 +211,8 @@ impl Load {
     async fn client(&self, client: usize, api: &Api) {
         let server = client % MACHINES;
         let life = async |name: String| {
-            let (path, change) = (format!("{MAPS}/{name}"), json!({ "data": { "text": "x".repeat(1000) } }));
+            let path = format!("{MAPS}/{name}");
+            let change = json!({ "data": { "text": "x".repeat(1000) } });
             let created = self.call(server, api.create(MAPS, json!({ "metadata": { "name": name } }))).await?;
             let changed = self.call(server, api.patch(&path, change)).await?;
             self.written.borrow_mut().extend([version_of(&created), version_of(&changed)]);

@@ -28,9 +28,12 @@ fn run(program: &Path, args: &[&str]) -> Vec<u8> {
 #[tokio::test]
 #[ignore = "make test-kubernetes"]
 async fn an_api_server_moves_from_etcd_to_adapters_and_back() {
-    let (stock, etcdctl) = (stock("3.7").expect(BUILT), peer("etcdctl").expect(BUILT));
+    let stock = stock("3.7").expect(BUILT);
+    let etcdctl = peer("etcdctl").expect(BUILT);
     let members = Deployment::members(1).stock(stock.clone()).start_as(Program::Stock).await.unwrap();
-    let (etcd, saved, data) = (&members[0], members.path("saved.db"), members[0].data_dir().display().to_string());
+    let etcd = &members[0];
+    let saved = members.path("saved.db");
+    let data = members[0].data_dir().display().to_string();
     let mut stack = Stack::start(0).await;
     let server = stack.plane.api_server(0, &Storage::at(etcd.endpoint()), &Intervals::default()).unwrap();
     stack.plane.ready(&server).await.unwrap();
@@ -54,7 +57,8 @@ async fn an_api_server_moves_from_etcd_to_adapters_and_back() {
     run(&etcdctl, &["--endpoints", &other, "get", "any"]);
     run(&etcdctl, &["--endpoints", &other, "snapshot", "save", &saved]);
     etcd.wipe().unwrap();
-    let (cluster, url) = (members.initial_cluster(), etcd.peer_url());
+    let cluster = members.initial_cluster();
+    let url = etcd.peer_url();
     let member = ["--name", etcd.name(), "--initial-cluster", &cluster, "--initial-advertise-peer-urls", &url];
     run(&stock.etcdutl, &[&["snapshot", "restore", &saved, "--data-dir", &data][..], &member].concat());
     etcd.restart().await.unwrap();

@@ -64,8 +64,11 @@ async fn a_flood_of_events_costs_only_events() {
             .unwrap();
     };
 
-    let (nodes, is_alive, is_last_alive) = (["one", "two", "three"], Cell::new(true), Cell::new(true));
-    let (is_flooding, refused) = (Cell::new(true), Cell::new(0));
+    let nodes = ["one", "two", "three"];
+    let is_alive = Cell::new(true);
+    let is_last_alive = Cell::new(true);
+    let is_flooding = Cell::new(true);
+    let refused = Cell::new(0);
     let flood = async || {
         while is_flooding.get() {
             if is_full(api.event("default", EVENT_BYTES).await) {
@@ -163,7 +166,8 @@ async fn a_hundred_moves_end_no_watch_and_lose_no_change() {
     let stack = Stack::start_under(prebuilt_plane(), adapters(2)).await;
     let (first, one) = Api::start(&stack, 0, &[]).await;
     let (second, other) = Api::start(&stack, 1, &[]).await;
-    let (apis, store) = ([&one, &other], Store::of(&stack.deployment[1]));
+    let apis = [&one, &other];
+    let store = Store::of(&stack.deployment[1]);
     one.create(DEFINITIONS, widgets("example.com")).await.unwrap();
     one.create("/api/v1/namespaces", json!({ "metadata": { "name": "noisy" } })).await.unwrap();
     for (number, api) in apis.into_iter().enumerate() {
@@ -182,7 +186,8 @@ async fn a_hundred_moves_end_no_watch_and_lose_no_change() {
     let watch = async |number: usize| {
         let on_event = |event: Value| {
             assert_ne!(event["type"], "ERROR", "watch {number}: {event}");
-            let (version, mut seen) = (version_of(&event["object"]), seen[number].borrow_mut());
+            let version = version_of(&event["object"]);
+            let mut seen = seen[number].borrow_mut();
             // Events that expire together are deleted in one revision.
             let is_next = |last: &i64| *last < version || (*last == version && event["type"] == "DELETED");
             assert!(seen.last().is_none_or(is_next), "watch {number} went back: {event}");
@@ -190,7 +195,8 @@ async fn a_hundred_moves_end_no_watch_and_lose_no_change() {
         };
         apis[number / 2].watch(COLLECTIONS[number % 2], start, on_event).await;
     };
-    let (is_moving, failed) = (Cell::new(true), Cell::new(0));
+    let is_moving = Cell::new(true);
+    let failed = Cell::new(0);
     let write = async |server: usize| {
         for count in (0..).take_while(|_| is_moving.get()) {
             let widget = apis[server].patch(&format!("{WIDGETS}/widget-{server}"), json!({ "count": count })).await;
@@ -206,7 +212,8 @@ async fn a_hundred_moves_end_no_watch_and_lose_no_change() {
     };
     let moves = async {
         for number in 0..100 {
-            let (here, there) = (PREFIXES[number % 2], PREFIXES[(number + 1) % 2]);
+            let here = PREFIXES[number % 2];
+            let there = PREFIXES[(number + 1) % 2];
             store.set_table(&format!("move-{number} default {here}\nrest default essential {there}")).await;
             if number == 50 {
                 let child = stack.deployment[0].child("child").expect("the adapter process is running").to_string();
@@ -261,7 +268,8 @@ async fn an_api_server_restarts_while_all_partitions_are_full() {
     let names: Vec<_> = built_in.iter().map(|partition| partition.name.as_str()).chain([OTHER]).collect();
     let table = |quota_mib: usize| {
         let lines = built_in.iter().map(|partition| {
-            let (name, prefixes) = (&partition.name, partition.prefixes.join(" "));
+            let name = &partition.name;
+            let prefixes = partition.prefixes.join(" ");
             let essential = if partition.is_essential { "essential" } else { "" };
             format!("{name} {quota_mib}MiB {essential} {prefixes} /ballast/{name}/\n")
         });

@@ -30,7 +30,8 @@ async fn a_tenant_of_the_page_is_not_root_and_is_compacted() {
 
     let nodes = Options { extra_clients: vec!["root".into(), "acme".into()], ..Options::default() };
     let stack = Stack::start_under(plane, adapters(1).tls().nodes(nodes)).await;
-    let (adapter, certificate) = (&stack.deployment[0], |user| stack.deployment.cluster().certificate_files(user));
+    let adapter = &stack.deployment[0];
+    let certificate = |user| stack.deployment.cluster().certificate_files(user);
     let shell = |user, commands: &str| {
         let CertificateFiles { ca, cert, key } = certificate(user).unwrap();
         let programs = r#"
@@ -77,7 +78,8 @@ async fn custom_resources_at_their_limit_stop_no_deletion() {
     let manager = stack.plane.controller_manager_with(&server, &["--controllers=namespace-controller"]).unwrap();
     let all = |namespace: &str| format!("/apis/example.com/v1/namespaces/{namespace}/widgets");
     let create = async |namespace: &str, name: &str, finalizers: &[&str], bytes: usize| {
-        let (metadata, text) = (json!({ "name": name, "finalizers": finalizers }), "x".repeat(bytes));
+        let metadata = json!({ "name": name, "finalizers": finalizers });
+        let text = "x".repeat(bytes);
         let widget = json!({ "apiVersion": "example.com/v1", "kind": "Widget", "metadata": metadata, "text": text });
         api.create(&all(namespace), widget).await
     };
@@ -132,7 +134,9 @@ async fn custom_resources_at_their_limit_stop_no_deletion() {
     }
 
     // Kubernetes' own objects carry their mark in protobuf.
-    let (store, mut bound, path) = (Store::of(&stack.deployment[0]), pod("bound"), format!("{PODS}/bound"));
+    let store = Store::of(&stack.deployment[0]);
+    let mut bound = pod("bound");
+    let path = format!("{PODS}/bound");
     bound["spec"]["nodeName"] = json!("node");
     api.create(PODS, bound).await.unwrap();
     store.put("/ballast/pods", vec![7; 1350 << 10]).await.unwrap();

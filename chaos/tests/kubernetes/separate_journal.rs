@@ -18,13 +18,16 @@ async fn events_on_their_own_journal_fill_and_crash_alone() {
     let stack = Stack::start_under(prebuilt_plane(), adapters(1)).await;
     let one_node = Options { nodes: Some(1), ..Options::default() };
     let mut other = adapters(0).nodes(one_node).flags(["--journal=events"]).start().await.unwrap();
-    let (second, cluster) = (other.add().unwrap(), other.cluster());
-    let (admin, name) = (cluster.client().unwrap().admin(), "events".parse().unwrap());
+    let second = other.add().unwrap();
+    let cluster = other.cluster();
+    let admin = cluster.client().unwrap().admin();
+    let name = "events".parse().unwrap();
     eventually("the journal is created", async || admin.create(&name, TrimPolicy::Checkpointed, 0).await.is_ok())
         .await
         .unwrap();
     second.restart().await.unwrap();
-    let (main, events) = (Store::of(&stack.deployment[0]), Store::of(&second));
+    let main = Store::of(&stack.deployment[0]);
+    let events = Store::of(&second);
     events.set_table("events 2MiB /registry/events/").await;
     let overrides = format!("--etcd-servers-overrides=/events#http://{}", second.endpoint());
     let (server, api) = Api::start(&stack, 0, &[overrides]).await;

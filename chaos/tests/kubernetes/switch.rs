@@ -89,7 +89,8 @@ fn an_api_server_under_load_goes_through_the_switch_and_back() {
     }
     server.kubectl("label configmaps -n shop --all busy=0").unwrap();
 
-    let (created, is_over) = (AtomicUsize::new(0), AtomicBool::new(false));
+    let created = AtomicUsize::new(0);
+    let is_over = AtomicBool::new(false);
     // Waits for writes of the load, and leaves a secret as a mark of this stage.
     let mark = async |stage: &str| {
         let before = created.load(Ordering::Relaxed);
@@ -97,7 +98,8 @@ fn an_api_server_under_load_goes_through_the_switch_and_back() {
         server.kubectl(&format!("create secret generic {stage} -n shop")).unwrap();
     };
     let acknowledged = std::thread::scope(|scope| {
-        let (load, ends_load) = (scope.spawn(|| server.load(&created, &is_over)), EndsLoad(&is_over));
+        let load = scope.spawn(|| server.load(&created, &is_over));
+        let ends_load = EndsLoad(&is_over);
         runtime.block_on(async {
             mark("before").await;
             members.replace_all(Program::Ours).await.unwrap();

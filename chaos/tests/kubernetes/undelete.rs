@@ -70,10 +70,12 @@ async fn delete_namespaces(rounds: usize) {
 #[ignore = "make test-kubernetes"]
 async fn a_definition_comes_back_even_if_runs_are_killed() {
     let Some(cluster) = Cluster::start().await else { return };
-    let (api, all) = (&cluster.api, path("widgets", "default"));
+    let api = &cluster.api;
+    let all = path("widgets", "default");
     let create = async |number| drop(api.create(&all, widget(&format!("w{number}"), None)).await.unwrap());
     stream::iter(0..1000).for_each_concurrent(16, create).await;
-    let (before, store) = (cluster.objects("default").await, Store::of(&cluster.stack.deployment[0]));
+    let before = cluster.objects("default").await;
+    let store = Store::of(&cluster.stack.deployment[0]);
     let count = async || {
         let definitions = store.versions("/registry/apiextensions.k8s.io/").await;
         definitions.len() + store.versions("/registry/example.com/").await.len()
@@ -106,8 +108,11 @@ async fn a_definition_comes_back_even_if_runs_are_killed() {
 async fn a_claim_is_bound_to_its_retained_volume_again() {
     const VOLUME: &str = "/api/v1/persistentvolumes/disk";
     let Some(cluster) = Cluster::start().await else { return };
-    let (api, claims) = (&cluster.api, path("persistentvolumeclaims", "default"));
-    let (modes, size, claim) = (json!(["ReadWriteOnce"]), json!({ "storage": "1Gi" }), format!("{claims}/data"));
+    let api = &cluster.api;
+    let claims = path("persistentvolumeclaims", "default");
+    let modes = json!(["ReadWriteOnce"]);
+    let size = json!({ "storage": "1Gi" });
+    let claim = format!("{claims}/data");
     let spec = json!({
         "accessModes": modes, "capacity": size, "hostPath": { "path": "/data" },
         "persistentVolumeReclaimPolicy": "Retain",
@@ -142,7 +147,8 @@ async fn a_claim_is_bound_to_its_retained_volume_again() {
 async fn only_a_restart_makes_the_collector_forget_an_owner() {
     let Some(mut cluster) = Cluster::start().await else { return };
     cluster.restart_controllers().await;
-    let (api, all) = (cluster.api.clone(), path("widgets", "default"));
+    let api = cluster.api.clone();
+    let all = path("widgets", "default");
     let mut owner = api.create(&all, widget("owner", None)).await.unwrap();
     api.create(&all, widget("usual", Some(&owner))).await.unwrap();
     owner["apiVersion"] = "example.com/v1beta1".into();
@@ -171,10 +177,13 @@ async fn only_a_restart_makes_the_collector_forget_an_owner() {
 #[ignore = "make test-kubernetes"]
 async fn one_tenant_goes_back_while_the_other_watches() {
     let Some(cluster) = Cluster::start().await else { return };
-    let (stack, events) = (&cluster.stack, Arc::new(AtomicUsize::new(0)));
+    let stack = &cluster.stack;
+    let events = Arc::new(AtomicUsize::new(0));
     let start = async || Api::start_on(stack, 1, &stack.storage(0), &["--etcd-prefix=/acme".into()]).await;
     let (server, acme) = start().await;
-    let (api, seen, version) = (cluster.api.clone(), events.clone(), version_of(&cluster.api.get(BUSY).await.unwrap()));
+    let api = cluster.api.clone();
+    let seen = events.clone();
+    let version = version_of(&cluster.api.get(BUSY).await.unwrap());
     let watch =
         tokio::spawn(async move { api.watch(BUSY, version, |_| _ = seen.fetch_add(1, Ordering::Relaxed)).await });
     let map = |name: &str| json!({ "metadata": { "name": name }, "data": { "color": "red" } });
@@ -185,7 +194,8 @@ async fn one_tenant_goes_back_while_the_other_watches() {
     for name in ["changed", "deleted"] {
         acme.create(BUSY, map(name)).await.unwrap();
     }
-    let (before, journal) = (maps(&acme).await, stack.deployment.cluster().journal("kubernetes").await.unwrap());
+    let before = maps(&acme).await;
+    let journal = stack.deployment.cluster().journal("kubernetes").await.unwrap();
     let command = format!("undelete --exact /acme/ --at {} --yes", journal.check_tail().await.unwrap().tail);
     acme.patch(&format!("{BUSY}/changed"), json!({ "data": { "color": "blue" } })).await.unwrap();
     acme.delete(&format!("{BUSY}/deleted")).await.unwrap();
@@ -270,7 +280,8 @@ impl Cluster {
     async fn furnish(&self, namespace: &str) {
         let create = async |kind: &str, object| self.api.create(&path(kind, namespace), object).await.unwrap();
         self.api.create(NAMESPACES, json!({ "metadata": { "name": namespace } })).await.unwrap();
-        let (metadata, labels) = (json!({ "name": "web" }), json!({ "app": "web" }));
+        let metadata = json!({ "name": "web" });
+        let labels = json!({ "app": "web" });
         let pod = json!({ "metadata": { "labels": labels }, "spec": crate::api::pod("web")["spec"] });
         let spec = json!({ "replicas": 2, "selector": { "matchLabels": labels }, "template": pod });
         create("deployments", json!({ "metadata": metadata, "spec": spec })).await;
@@ -351,7 +362,8 @@ fn path(kind: &str, namespace: &str) -> String {
 
 fn widget(name: &str, owner: Option<&Value>) -> Value {
     let reference = |it: &Value| {
-        let (name, uid) = (&it["metadata"]["name"], &it["metadata"]["uid"]);
+        let name = &it["metadata"]["name"];
+        let uid = &it["metadata"]["uid"];
         json!([{ "apiVersion": it["apiVersion"], "kind": it["kind"], "name": name, "uid": uid }])
     };
     let metadata = json!({ "name": name, "ownerReferences": owner.map(reference) });

@@ -39,7 +39,8 @@ pub async fn usage_names_the_culprit(stack: &Stack, api: &Api) {
     let page = async |path| serde_json::from_str::<Value>(&get(endpoint, path, PATIENCE).await.unwrap().body).unwrap();
     let bytes = |totals: &Value| totals["bytes"].as_u64().unwrap();
     eventually("`usage` and `partitions` have the same total", async || {
-        let (usage, capacity) = (page("/adapter/usage?prefix=/registry/").await, page("/adapter/capacity").await);
+        let usage = page("/adapter/usage?prefix=/registry/").await;
+        let capacity = page("/adapter/capacity").await;
         let parts: u64 = usage["parts"].as_array().unwrap().iter().map(|part| bytes(&part["totals"])).sum();
         let partitions: u64 = capacity["partitions"].as_array().unwrap().iter().map(bytes).sum();
         parts + bytes(&usage["rest"]) + usage["outside_bytes"].as_u64().unwrap() == partitions

@@ -40,7 +40,8 @@ async fn reset(leaving: &Member, id: u64, staying: &Member) {
 #[tokio::test]
 async fn kubeadm_grows_a_cluster_to_three_and_shrinks_it_to_one() {
     let mut members = Deployment::members(1).tls().start().await.unwrap();
-    let (first, mut writer) = (members[0].clone(), members.record());
+    let first = members[0].clone();
+    let mut writer = members.record();
     let first_id = listed_id(&first).await;
     let (second, second_id) = join(&mut members, &first, &mut writer).await;
     let (third, third_id) = join(&mut members, &second, &mut writer).await;
@@ -69,7 +70,8 @@ async fn cluster_api_replaces_the_leader_of_one_and_of_three() {
 
 /// Cluster API adds a machine, moves the leadership to it, and removes an old machine at once.
 pub async fn replace_the_leader(mut members: Deployment) {
-    let (first, mut writer) = (members[0].clone(), members.record());
+    let first = members[0].clone();
+    let mut writer = members.record();
     let (new, new_id) = join(&mut members, &first, &mut writer).await;
     let old_id = status(&first).await.leader;
     let name = list(&first).await.unwrap().into_iter().find(|member| member.id == old_id).unwrap().name;
@@ -97,7 +99,8 @@ pub async fn replace_the_leader(mut members: Deployment) {
 #[tokio::test]
 async fn a_join_can_be_given_up_at_each_step() {
     let mut members = start(1).await;
-    let (first, writer) = (members[0].clone(), members.record());
+    let first = members[0].clone();
+    let writer = members.record();
     let new = members.add().unwrap();
     new.start_as(Program::Ours).unwrap();
     assert!(!new.wait_end().await.unwrap().success());
@@ -149,7 +152,9 @@ async fn a_join_can_be_given_up_at_each_step() {
 #[tokio::test]
 async fn an_interrupted_removal_finishes_by_itself() {
     let members = start(2).await;
-    let (leaving, staying, writer) = (&members[0], &members[1], members.record());
+    let leaving = &members[0];
+    let staying = &members[1];
+    let writer = members.record();
     let node = NodeId(node_status(leaving).await.unwrap().node_id);
     let admin = journal(staying);
     let asked = async || admin.change_members(Change::Remove { node }).await.is_ok();
@@ -216,8 +221,12 @@ async fn peer_tls_is_turned_on_one_member_after_the_other() {
 #[tokio::test]
 async fn a_wiped_member_is_refused_until_it_is_added_again() {
     let members = start(3).await;
-    let ([wiped, second, third], writer) = ([&members[0], &members[1], &members[2]], members.record());
-    let (id, third_id) = (listed_id(wiped).await, listed_id(third).await);
+    let wiped = &members[0];
+    let second = &members[1];
+    let third = &members[2];
+    let writer = members.record();
+    let id = listed_id(wiped).await;
+    let third_id = listed_id(third).await;
     wiped.wipe().unwrap();
     for (starts, state, engine) in [(1, "new", "etcd"), (2, "new", "journal"), (3, "existing", "journal")] {
         wiped.set_flag("initial-cluster-state", state);
@@ -257,7 +266,8 @@ async fn members_keep_their_ids_when_names_and_addresses_change() {
         assert_eq!(record_of(member, member).await.unwrap().name, format!("m{}", number + 1));
     }
     // The last member moves to the peer port of a member that never starts.
-    let (place, moved) = (members.add().unwrap(), members[2].clone());
+    let place = members.add().unwrap();
+    let moved = members[2].clone();
     let update = MemberUpdateRequest { id: ids[2], peer_ur_ls: vec![place.peer_url()] };
     moved.stop().await.unwrap();
     let updated = async || cluster(&members[0]).member_update(update.clone()).await.is_ok();
@@ -274,7 +284,8 @@ async fn members_keep_their_ids_when_names_and_addresses_change() {
 async fn a_stock_etcd_that_joins_fails_and_can_be_removed() {
     let Some(stock) = stock("3.6") else { return };
     let mut members = Deployment::members(1).stock(stock).start().await.unwrap();
-    let (first, writer) = (members[0].clone(), members.record());
+    let first = members[0].clone();
+    let writer = members.record();
     let new = members.add().unwrap();
     let id = add(&first, &new, false).await;
     new.start_as(Program::Stock).unwrap();

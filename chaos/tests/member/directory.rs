@@ -58,7 +58,8 @@ async fn stock_etcd_exits_on_a_forming_and_on_a_formed_directory() {
 async fn a_deleted_guard_file_is_set_again_unless_stock_etcd_came_first() {
     let Some(stock) = stock("3.7") else { return };
     let members = Deployment::members(1).stock(stock).start().await.unwrap();
-    let (member, writer) = (&members[0], members.record());
+    let member = &members[0];
+    let writer = members.record();
     let guard_file = member.data_dir().join("member/snap");
     std::fs::remove_file(&guard_file).unwrap();
     member.wait_until("guarded again", async || guard_file.is_file()).await.unwrap();
@@ -83,7 +84,9 @@ async fn a_deleted_guard_file_is_set_again_unless_stock_etcd_came_first() {
 #[tokio::test]
 async fn a_directory_that_has_lost_a_part_begins_no_empty_cluster() {
     let members = Deployment::members(1).prepare().await.unwrap();
-    let (member, wal, away) = (&members[0], members.dir().join("wal"), members.dir().join("away"));
+    let member = &members[0];
+    let wal = members.dir().join("wal");
+    let away = members.dir().join("away");
     member.set_flag("discovery-srv", "example.org");
     refuses(member, "use --initial-cluster").await;
     assert!(!member.data_dir().join("member").exists());
@@ -132,7 +135,8 @@ async fn force_new_cluster_acts_once_and_only_without_a_majority() {
     member.replace(Program::Ours).await.unwrap();
     members.record().check(&members).await.unwrap();
 
-    let (had, revision) = (keys(&member).await, status(&member).await.header.unwrap().revision);
+    let had = keys(&member).await;
+    let revision = status(&member).await.header.unwrap().revision;
     member.stop().await.unwrap();
     member.set_flag("force-new-cluster", "true");
     members[1..].iter().for_each(|lost| lost.wipe().unwrap());
@@ -158,7 +162,8 @@ async fn force_new_cluster_acts_once_and_only_without_a_majority() {
 #[tokio::test]
 async fn a_majority_does_not_follow_a_member_that_was_forced_by_mistake() {
     let members = Deployment::members(3).start().await.unwrap();
-    let (forced, others) = (&members[0], &members[1..]);
+    let forced = &members[0];
+    let others = &members[1..];
     members.record().check(&members).await.unwrap();
     forced.stop().await.unwrap();
     let written = Recorder::start(others, Workload::default()).check(others).await.unwrap();

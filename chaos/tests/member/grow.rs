@@ -28,7 +28,8 @@ impl Growth {
             files.map(|(name, file)| (format!("/etc/kubernetes/pki/etcd/{name}"), file.display().to_string())).into();
         let mut nodes = Vec::new();
         for (number, member) in members.iter().enumerate() {
-            let (name, address) = (format!("m{}", number + 7), members.free_address().to_string());
+            let name = format!("m{}", number + 7);
+            let address = members.free_address().to_string();
             let CertificateFiles { ca, cert, key } = certificate_files(&tls, &name);
             let mut node = Command::new(sibling_program("journal-server").unwrap());
             node.args(["--join", "--name", &name, "--listen", &address, "--advertise", &address]);
@@ -93,7 +94,8 @@ async fn the_page_on_growing_works_as_written() {
     growth.all_serve().await;
 
     // kubeadm still replaces machines, and the new member gets no node.
-    let (first, new) = (growth.members[0].clone(), growth.members.add().unwrap());
+    let first = growth.members[0].clone();
+    let new = growth.members.add().unwrap();
     growth.set_endpoints(&new);
     let id = add(&first, &new, true).await;
     new.start_as(Program::Ours).unwrap();

@@ -40,8 +40,11 @@ async fn wait_without_vote(member: &Member, trouble: &str) -> String {
 #[tokio::test]
 async fn a_member_without_a_vote_serves_but_is_not_ready() {
     let members = Deployment::members(3).start().await.unwrap();
-    let (member, other, writer) = (&members[0], &members[1], members.record());
-    let (id, other_id) = (listed_id(member).await, listed_id(other).await);
+    let member = &members[0];
+    let other = &members[1];
+    let writer = members.record();
+    let id = listed_id(member).await;
+    let other_id = listed_id(other).await;
 
     let node = member.child("node").unwrap();
     Signal::Stop.send_to(node);
@@ -52,7 +55,8 @@ async fn a_member_without_a_vote_serves_but_is_not_ready() {
 
     // The directory is put back from a copy. Only a leader that has seen the lost entries acknowledged detects that.
     // The member follows after its restart, so its later stops move no leadership.
-    let (data, copy) = (member.data_dir().display().to_string(), members.path("copy"));
+    let data = member.data_dir().display().to_string();
+    let copy = members.path("copy");
     member.stop().await.unwrap();
     run("cp", &["-a", &data, &copy]);
     writer.wait_for_write(other).await.unwrap();
@@ -96,8 +100,11 @@ async fn a_member_without_a_vote_serves_but_is_not_ready() {
 #[tokio::test]
 async fn the_node_of_a_frozen_supervisor_stops_leading() {
     let members = Deployment::members(3).start().await.unwrap();
-    let (frozen, other, writer) = (&members[0], &members[1], members.record());
-    let (admin, node) = (journal(frozen), node_status(frozen).await.unwrap());
+    let frozen = &members[0];
+    let other = &members[1];
+    let writer = members.record();
+    let admin = journal(frozen);
+    let node = node_status(frozen).await.unwrap();
     for group in &node.groups {
         let moved = async || admin.transfer_leader(group.id(), Some(proto::NodeId(node.node_id))).await.is_ok();
         frozen.wait_until("leading", moved).await.unwrap();
@@ -116,7 +123,8 @@ async fn the_node_of_a_frozen_supervisor_stops_leading() {
 #[tokio::test]
 async fn the_clients_of_a_frozen_adapter_fail_over() {
     let members = Deployment::members(2).start().await.unwrap();
-    let (member, writer) = (&members[0], Recorder::start(&members[..1], Workload::default()));
+    let member = &members[0];
+    let writer = Recorder::start(&members[..1], Workload::default());
     let has_standby = async || member.page("/metrics").await.unwrap().body.contains("adapter_standby_adapters 1\n");
     member.wait_until("knowing its standby adapter", has_standby).await.unwrap();
     writer.wait_for_write(member).await.unwrap();

@@ -21,8 +21,11 @@ fn use_file_like_rke2(member: &Member) {
         local_cluster::certificate_files(member.client_certificate().unwrap().ca.parent().unwrap(), member.name());
     let [ca, cert, key] = [&files.ca, &files.cert, &files.key].map(|file| file.display());
     let tls = format!("\n  cert-file: {cert}\n  client-cert-auth: true\n  key-file: {key}\n  trusted-ca-file: {ca}");
-    let (name, data, metrics) = (member.name(), member.data_dir(), member.metrics_endpoint());
-    let (client, peer) = (member.client_url(), member.peer_url());
+    let name = member.name();
+    let data = member.data_dir();
+    let metrics = member.metrics_endpoint();
+    let client = member.client_url();
+    let peer = member.peer_url();
     let lines = [
         format!("advertise-client-urls: {client}\nclient-transport-security:{tls}\ndata-dir: {}", data.display()),
         "election-timeout: 5000\nexperimental-initial-corrupt-check: true".into(),
@@ -59,7 +62,8 @@ async fn members_with_data_need_no_initial_flags() {
 async fn a_file_like_that_of_rke2_runs_both_engines() {
     let Some(stock) = stock("3.6") else { return };
     let members = Deployment::members(1).stock(stock).tls().start_as(Program::Stock).await.unwrap();
-    let (member, writer) = (&members[0], members.record());
+    let member = &members[0];
+    let writer = members.record();
     use_file_like_rke2(member);
     member.replace(Program::Stock).await.unwrap();
     member.replace(Program::Ours).await.unwrap();
@@ -74,7 +78,8 @@ async fn a_file_like_that_of_rke2_runs_both_engines() {
 /// Enables authentication, and returns a token of root.
 async fn log_in(server: &Member) -> String {
     let mut auth = AuthClient::new(server.channel());
-    let (name, password) = ("root".to_owned(), "secret".to_owned());
+    let name = "root".to_owned();
+    let password = "secret".to_owned();
     let user = AuthUserAddRequest { name: name.clone(), password: password.clone(), ..Default::default() };
     auth.user_add(user).await.unwrap();
     auth.user_grant_role(AuthUserGrantRoleRequest { user: name.clone(), role: name.clone() }).await.unwrap();
@@ -127,9 +132,11 @@ async fn a_member_ends_as_its_stock_etcd_did() {
 async fn the_proxies_of_stock_etcd_run_under_the_name_etcd() {
     let Some(stock) = stock("3.7") else { return };
     let members = Deployment::members(1).stock(stock).start_as(Program::Stock).await.unwrap();
-    let (member, etcd) = (&members[0], members[0].bin().join("etcd"));
+    let member = &members[0];
+    let etcd = members[0].bin().join("etcd");
     for word in ["gateway", "grpc-proxy"] {
-        let (address, mut command) = (members.free_address(), Command::new(&etcd));
+        let address = members.free_address();
+        let mut command = Command::new(&etcd);
         command.args([
             word,
             "start",
@@ -155,7 +162,8 @@ async fn stock_etcd_as_a_child_reaches_peers_at_unix_sockets() {
     let Some(stock) = stock("3.6") else { return };
     let members = Deployment::members(2).stock(stock).variable("ETCD_ENGINE", "etcd").prepare().await.unwrap();
     for (member, other) in [(&members[0], &members[1]), (&members[1], &members[0])] {
-        let (url, socket) = (format!("unix://{}:1", member.name()), format!("{}:1", other.name()));
+        let url = format!("unix://{}:1", member.name());
+        let socket = format!("{}:1", other.name());
         member.set_flag("listen-peer-urls", &url);
         member.set_flag("initial-advertise-peer-urls", &url);
         member.set_flag("initial-cluster", "m0=unix://m0:1,m1=unix://m1:1");

@@ -40,7 +40,8 @@ async fn three_members_form_and_outlive_the_loss_of_one() {
 async fn mt_1_another_member_serves_the_clients_but_not_the_status() {
     for setup in [Deployment::members(2), Deployment::members(2).tls()] {
         let members = setup.start().await.unwrap();
-        let (member, writer) = (&members[0], members.record());
+        let member = &members[0];
+        let writer = members.record();
         writer.wait_for_write(member).await.unwrap();
         let has_standby =
             async || member.page("/metrics").await.is_ok_and(|it| it.body.contains("\nadapter_standby_adapters 1"));
@@ -100,9 +101,11 @@ async fn an_interrupted_first_start_can_be_repeated_and_corrected() {
 #[tokio::test]
 async fn a_single_member_survives_a_changed_address() {
     let mut members = Deployment::members(1).tls().start().await.unwrap();
-    let (member, writer) = (members[0].clone(), members.record());
+    let member = members[0].clone();
+    let writer = members.record();
     writer.wait_for_write(&member).await.unwrap();
-    let (id, elsewhere) = (id_of(&member).await, members.add().unwrap().peer_url());
+    let id = id_of(&member).await;
+    let elsewhere = members.add().unwrap().peer_url();
     member.set_flag("listen-peer-urls", &elsewhere);
     member.set_flag("initial-advertise-peer-urls", &elsewhere);
     member.replace(Program::Ours).await.unwrap();
@@ -113,7 +116,8 @@ async fn a_single_member_survives_a_changed_address() {
 #[tokio::test]
 async fn only_peers_reach_the_node() {
     let members = Deployment::members(1).tls().flags(["--peer-cert-allowed-cn=m0"]).start().await.unwrap();
-    let (address, dir) = (members[0].peer_endpoint().to_string(), members.dir().join("tls"));
+    let address = members[0].peer_endpoint().to_string();
+    let dir = members.dir().join("tls");
     let is_answered = async |tls: Option<Tls>| {
         let connector = Arc::new(TcpConnector::new(tls, false).unwrap());
         Cluster::new([&address], connector, Settings::default()).unwrap().admin().status(&address).await.is_ok()
@@ -151,7 +155,8 @@ async fn self_signed_peers_form_a_cluster_with_a_warning() {
 #[tokio::test]
 async fn systemd_is_notified_and_the_adapter_stops_before_the_node() {
     let members = Deployment::members(1).prepare().await.unwrap();
-    let (member, path) = (&members[0], members.dir().join("notify"));
+    let member = &members[0];
+    let path = members.dir().join("notify");
     let socket = UnixDatagram::bind(&path).unwrap();
     socket.set_read_timeout(Some(PATIENCE)).unwrap();
     let next = || {

@@ -42,7 +42,9 @@ async fn force(member: &Member) {
 #[tokio::test]
 async fn recover_names_the_furthest_copy_and_changes_nothing() {
     let members = Deployment::members(4).timers(Timers::Short).prepare().await.unwrap();
-    let (archive, [behind, furthest]) = (members.path("archive"), [&members[0], &members[1]]);
+    let archive = members.path("archive");
+    let behind = &members[0];
+    let furthest = &members[1];
     std::fs::create_dir(&archive).unwrap();
     members.set_variable("ETCD_ARCHIVE", &archive);
     members.set_variable("ETCD_ARCHIVE_EVERY", "100ms");
@@ -89,7 +91,8 @@ async fn recover_names_the_furthest_copy_and_changes_nothing() {
 #[tokio::test]
 async fn a_deposed_leaders_write_reuses_no_revision() {
     let members = Deployment::members(3).start().await.unwrap();
-    let (deposed, others) = (&members[0], &members[1..]);
+    let deposed = &members[0];
+    let others = &members[1..];
     let log = deposed.data_dir().join("member/journal").display().to_string();
     let leads = async || {
         let node = node_status(deposed).await.unwrap();
@@ -122,8 +125,11 @@ async fn a_deposed_leaders_write_reuses_no_revision() {
 #[tokio::test]
 async fn a_fork_is_shown_and_the_chosen_history_continues() {
     let members = Deployment::members(3).timers(Timers::Short).start().await.unwrap();
-    let (honest, returned, others) = (&members[0], &members[1], &members[1..]);
-    let (data, image) = (returned.data_dir().display().to_string(), members.path("image"));
+    let honest = &members[0];
+    let returned = &members[1];
+    let others = &members[1..];
+    let data = returned.data_dir().display().to_string();
+    let image = members.path("image");
     write(&members).await;
     members[2].stop().await.unwrap();
     returned.stop().await.unwrap();

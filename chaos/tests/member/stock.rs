@@ -30,7 +30,8 @@ async fn a_rolling_change_keeps_the_cluster_on_etcd() {
 async fn stock_etcd_and_its_supervisor_end_together() {
     let Some(stock) = stock("3.5") else { return };
     let members = Deployment::members(1).stock(stock).start_as(Program::Stock).await.unwrap();
-    let (member, writer) = (&members[0], members.record());
+    let member = &members[0];
+    let writer = members.record();
     // etcd runs in another directory than its supervisor.
     member.set_flag("data-dir", "data");
     member.replace(Program::Ours).await.unwrap();

@@ -81,8 +81,10 @@ async fn a_takeover_may_be_killed_at_any_time() {
     let members = without_a_child(stock, 1).await;
     // A clean stop writes the member list to the database. A takeover is refused while it is only in the log.
     members[0].replace(Program::Stock).await.unwrap();
-    let (member, writer) = (&members[0], members.record());
-    let (dir, mut delay) = (member.data_dir().join("member"), Duration::ZERO);
+    let member = &members[0];
+    let writer = members.record();
+    let dir = member.data_dir().join("member");
+    let mut delay = Duration::ZERO;
     let mut rounds = 0;
     while dir.join("snap").is_dir() {
         if rounds > 0 {
@@ -148,7 +150,8 @@ async fn a_member_starts_after_etcdutl_snapshot_restore() {
     let Some(stock) = stock("3.6") else { return };
     let members =
         Deployment::members(1).stock(stock.clone()).variable("ETCD_SWITCH_AFTER", "1s").start().await.unwrap();
-    let (member, writer) = (&members[0], members.record());
+    let member = &members[0];
+    let writer = members.record();
     let written = writer.check(&members).await.unwrap();
     let snapshot = members.dir().join("snapshot.db");
     etcdctl(member, &format!("snapshot save {}", snapshot.display()));

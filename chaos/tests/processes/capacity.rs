@@ -40,7 +40,8 @@ async fn stored(client: &mut Client) -> Option<String> {
 #[tokio::test]
 async fn only_a_valid_and_current_table_replaces_the_table() {
     let deployment = Deployment::ephemeral().start().await.unwrap();
-    let (adapter, mut client) = (&deployment[0], deployment.client(0));
+    let adapter = &deployment[0];
+    let mut client = deployment.client(0);
     client.put(KUBERNETES_KEY, "").await.unwrap();
     let printed = run(adapter, "partitions table").unwrap();
     assert_has(&printed, "/registry/events/");
@@ -88,7 +89,8 @@ async fn a_negative_default_quota_is_shown_as_no_limit() {
 #[tokio::test]
 async fn a_tier_is_set_for_all_adapters_and_skips_none_silently() {
     let deployment = Deployment::separate(2).start().await.unwrap();
-    let ([first, second], mut client) = ([0, 1].map(|number| &deployment[number]), deployment.client(0));
+    let [first, second] = [0, 1].map(|number| &deployment[number]);
+    let mut client = deployment.client(0);
     if !run(first, "tier").unwrap().contains("fit this adapter: small") {
         assert_has(&run(first, "tier set small").unwrap_err(), "and needs");
         return local_cluster::skipped("this machine is too small for any tier");
@@ -126,7 +128,8 @@ async fn too_many_watchers_raise_the_warning_and_refuse_the_tier() {
     use proto::etcd::{WatchCreateRequest, WatchRequest};
 
     let deployment = Deployment::ephemeral().start().await.unwrap();
-    let (adapter, mut client) = (&deployment[0], deployment.client(0));
+    let adapter = &deployment[0];
+    let mut client = deployment.client(0);
     client.put(TABLE_KEY, "tier small").await.unwrap();
     let watchers = etcd_replica::partitions::TIERS[0].watchers as usize * 11 / 10;
     let create = RequestUnion::CreateRequest(WatchCreateRequest { key: "k".into(), ..Default::default() });

@@ -10,7 +10,8 @@ use crate::support::metric_value;
 #[tokio::test]
 async fn the_clients_of_a_dead_adapter_are_served_by_the_other() {
     let deployment = Deployment::separate(2).prepare().await.unwrap();
-    let (first, program) = (&deployment[0], deployment.dir().join("etcd-adapter"));
+    let first = &deployment[0];
+    let program = deployment.dir().join("etcd-adapter");
     let install = || std::os::unix::fs::symlink(sibling_program("etcd-adapter").unwrap(), &program).unwrap();
     install();
     first.set_program(program.clone());

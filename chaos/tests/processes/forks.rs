@@ -142,7 +142,9 @@ async fn a_node_from_an_old_image_causes_a_fork_that_every_holder_reports() {
 #[tokio::test]
 async fn all_nodes_from_old_images_stop_the_adapter_and_the_archiver() {
     let deployment = start(1).await;
-    let (adapter, nodes, _archiver) = (&deployment[0], deployment.cluster().nodes(), start_archiver(&deployment));
+    let adapter = &deployment[0];
+    let nodes = deployment.cluster().nodes();
+    let _archiver = start_archiver(&deployment);
     put(adapter, "early").await;
     take_images(nodes);
     for key in ["late-1", "late-2"] {
@@ -164,7 +166,8 @@ async fn all_nodes_from_old_images_stop_the_adapter_and_the_archiver() {
 #[tokio::test]
 async fn a_node_that_has_lost_entries_heals_but_only_beside_a_majority() {
     let deployment = start(1).await;
-    let (adapter, cluster) = (&deployment[0], deployment.cluster());
+    let adapter = &deployment[0];
+    let cluster = deployment.cluster();
     let journal = cluster.client().unwrap().journal(&"kubernetes".parse().unwrap()).await.unwrap().id();
     // Only a leader that has seen the lost entries acknowledged detects the loss, so the node is a follower.
     let leader = cluster.leader_of(journal).await.unwrap();

@@ -76,10 +76,12 @@ async fn assert_snapshot_for_root_only(adapter: &Adapter) {
 #[tokio::test]
 async fn the_last_copy_is_kept_and_handed_out_after_all_disks_are_lost() {
     let deployment = Deployment::separate(1).nodes(one_node()).flags(["--bcrypt-cost=4"]).start().await.unwrap();
-    let (adapter, cluster) = (&deployment[0], deployment.cluster());
+    let adapter = &deployment[0];
+    let cluster = deployment.cluster();
     let mut client = deployment.client(0);
     client.put("key", VALUE).await.unwrap();
-    let (mut auth, root) = (AuthClient::new(client.channel.clone()), || "root".to_owned());
+    let mut auth = AuthClient::new(client.channel.clone());
+    let root = || "root".to_owned();
     auth.user_add(AuthUserAddRequest { name: root(), password: "secret".into(), ..Default::default() }).await.unwrap();
     auth.user_grant_role(AuthUserGrantRoleRequest { user: root(), role: root() }).await.unwrap();
     auth.auth_enable(AuthEnableRequest {}).await.unwrap();
@@ -132,7 +134,8 @@ async fn no_empty_cluster_begins_where_one_has_existed() {
 #[tokio::test]
 async fn an_adapter_without_its_store_refuses_an_older_journal() {
     let deployment = Deployment::separate(1).nodes(one_node()).prepare().await.unwrap();
-    let (adapter, node) = (&deployment[0], deployment.cluster().node(0));
+    let adapter = &deployment[0];
+    let node = deployment.cluster().node(0);
     adapter.set_flag("record-dir", deployment.dir().join("record").to_str().unwrap());
     deployment.start().await.unwrap();
     deployment.client(0).put("key", VALUE).await.unwrap();
@@ -173,7 +176,8 @@ async fn wait_raised(adapter: &Adapter, above: i64) -> i64 {
 async fn adapters_follow_a_replacement_and_never_go_back() {
     let replacement = Deployment::separate(0).nodes(one_node()).prepare().await.unwrap();
     let deployment = Deployment::separate(2).nodes(one_node()).prepare().await.unwrap();
-    let (old, new) = (deployment.cluster(), replacement.cluster());
+    let old = deployment.cluster();
+    let new = replacement.cluster();
     let [running, forgotten] = [0, 1].map(|number| deployment[number].clone());
     let both = [old.endpoints(), new.endpoints()].concat().join(",");
     deployment.iter().for_each(|adapter| adapter.set_flag("journal-endpoints", &both));

@@ -15,7 +15,8 @@ use proto::etcd::RangeRequest;
 #[tokio::test]
 async fn a_recovered_journal_keeps_all_revisions() {
     let lost = Deployment::separate(1).flags(["--checkpoint-tail-bytes=20000"]).start().await.unwrap();
-    let (mut client, cluster) = (lost.client(0), lost.cluster());
+    let mut client = lost.client(0);
+    let cluster = lost.cluster();
     let mut written = BTreeMap::new();
     for number in 0..200 {
         if number % 50 == 0 {
@@ -24,7 +25,8 @@ async fn a_recovered_journal_keeps_all_revisions() {
             let from = &cluster.endpoints()[number / 50 % 3];
             let _ = cluster.client().unwrap().admin().transfer_all_leaders(from, None).await;
         }
-        let (key, value) = (format!("kept/{}", number % 70), number.to_string());
+        let key = format!("kept/{}", number % 70);
+        let value = number.to_string();
         let revision = client.put(&key, value.clone()).await.unwrap();
         written.insert(key, (Bytes::from(value), revision));
     }

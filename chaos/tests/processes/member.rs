@@ -11,7 +11,8 @@ use proto::etcd::{MemberAddRequest, MemberListRequest};
 #[tokio::test]
 async fn a_killed_member_keeps_its_writes_and_its_guard_file() {
     let members = Deployment::members(1).start().await.unwrap();
-    let (member, writer) = (&members[0], members.record());
+    let member = &members[0];
+    let writer = members.record();
     writer.wait_for_write(member).await.unwrap();
     assert_eq!(member.children().len(), 2);
     assert!(member.kill_supervisor());
@@ -41,7 +42,8 @@ async fn ids(member: &Member) -> Vec<u64> {
 #[tokio::test]
 async fn a_restore_refuses_a_learner_and_needs_no_member_list() {
     let members = Deployment::members(1).start().await.unwrap();
-    let (member, writer) = (&members[0], members.record());
+    let member = &members[0];
+    let writer = members.record();
     let written = writer.check(&members).await.unwrap();
     let restore = |url: &str| etcd(member, &format!("restore --from journal:kubernetes --replace --endpoint {url}"));
 

@@ -15,7 +15,8 @@ fn one_node() -> Options {
 async fn ask(from: Ipv4Addr, to: SocketAddr, request: &str) -> std::io::Result<(TcpStream, String)> {
     let socket = TcpSocket::new_v4()?;
     socket.bind((from, 0).into())?;
-    let (mut stream, mut status) = (socket.connect(to).await?, [0; 12]);
+    let mut stream = socket.connect(to).await?;
+    let mut status = [0; 12];
     stream.write_all(request.as_bytes()).await?;
     stream.read_exact(&mut status).await?;
     Ok((stream, String::from_utf8_lossy(&status).into_owned()))
@@ -24,7 +25,8 @@ async fn ask(from: Ipv4Addr, to: SocketAddr, request: &str) -> std::io::Result<(
 #[tokio::test]
 async fn metrics_ports_name_no_key() {
     let deployment = Deployment::separate(1).nodes(one_node()).start().await.unwrap();
-    let (adapter, node) = (&deployment[0], deployment.cluster().node(0));
+    let adapter = &deployment[0];
+    let node = deployment.cluster().node(0);
     deployment.client(0).put("/payroll/key", "value").await.unwrap();
     assert!(get(adapter.endpoint(), "/adapter/usage", PATIENCE).await.unwrap().body.contains("payroll"));
     for page in [adapter.page("/metrics").await, node.page("/metrics").await, node.page("/status.json").await] {
@@ -47,7 +49,8 @@ async fn a_node_answers_no_call_that_a_browser_could_send() {
 #[tokio::test]
 async fn idle_connections_keep_no_probe_out() {
     let deployment = Deployment::separate(1).nodes(one_node()).start().await.unwrap();
-    let (adapter, node) = (&deployment[0], deployment.cluster().node(0));
+    let adapter = &deployment[0];
+    let node = deployment.cluster().node(0);
     let files = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files }).unwrap();
     let _archiver = deployment.archiver(&[]).unwrap();

@@ -63,7 +63,8 @@ async fn the_adapters_commands_refuse_another_programs_journal() {
     let refused = deployment.spawn(limited).unwrap().finish().await.unwrap_err();
     assert!(refused.contains("a limit by age or size would destroy"), "{refused}");
 
-    let (node, disk) = (deployment.cluster().node(0), deployment.path("disk"));
+    let node = deployment.cluster().node(0);
+    let disk = deployment.path("disk");
     deployment[0].wipe().unwrap();
     node.kill9();
     std::fs::rename(node.dir(), &disk).unwrap();
@@ -89,7 +90,8 @@ async fn a_journal_is_limited_and_copied_while_a_node_is_down() {
     // This restore waits for the rest of its file after the header, while new leaders take the entries' positions.
     let mut restore = deployment.tool("journal", &["restore", "late", "--from=/dev/stdin", "--timeout=60s"]);
     let mut restore = restore.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    let (file, mut pipe) = (std::fs::read(deployment.path("audit.backup")).unwrap(), restore.stdin.take().unwrap());
+    let file = std::fs::read(deployment.path("audit.backup")).unwrap();
+    let mut pipe = restore.stdin.take().unwrap();
     let (header, rest) = file.split_at(17 + 8 + usize::from(file[17]));
     pipe.write_all(header).unwrap();
     let client = cluster.client().unwrap();
@@ -117,7 +119,8 @@ async fn members_limit_and_copy_a_journal() {
 }
 
 async fn is_copied_and_limited(deployment: &Deployment) {
-    let (file, tail) = (deployment.path("audit.backup"), |name| journal(deployment, &["tail", name, "--json"]));
+    let file = deployment.path("audit.backup");
+    let tail = |name| journal(deployment, &["tail", name, "--json"]);
     let held = tail("audit").unwrap();
     assert!(held.contains("before") && held.contains("after"), "{held}");
     journal(deployment, &["backup", "audit", "--to", &file]).unwrap();

@@ -20,7 +20,8 @@ fn tree(path: PathBuf) -> Vec<PathBuf> {
 async fn files_are_private_and_sockets_keep_the_usual_mode() {
     let setup = Deployment::separate(1).nodes(Options { nodes: Some(1), ..Options::default() });
     let deployment = setup.prepare().await.unwrap();
-    let (adapter, [socket, usual]) = (&deployment[0], ["metrics", "usual"].map(|name| deployment.dir().join(name)));
+    let adapter = &deployment[0];
+    let [socket, usual] = ["metrics", "usual"].map(|name| deployment.dir().join(name));
     let urls = format!("http://{},unix://{}", adapter.metrics_endpoint(), socket.display());
     adapter.set_flag("listen-metrics-urls", &urls);
     deployment.start().await.unwrap();

@@ -19,13 +19,15 @@ use crate::support::{lose_disks, put, serves, wait_archiver_metric};
 async fn a_killed_restore_is_invisible_and_can_be_run_again() {
     let deployment = start().await;
     put(&deployment[0], "kept").await;
-    let (name, cluster) = ("kubernetes".parse().unwrap(), deployment.cluster());
+    let name = "kubernetes".parse().unwrap();
+    let cluster = deployment.cluster();
     let old = Arc::new(cluster.client().unwrap().journal(&name).await.unwrap());
     let before = old.describe().await.unwrap();
     let mut content = restore(old, &before, &env(deployment.dir())).await.unwrap();
     put(&deployment[0], "undone").await;
 
-    let (mut polls, mut invisible) = (1, 0);
+    let mut polls = 1;
+    let mut invisible = 0;
     let lines = loop {
         let destination = Destination::new(cluster.client().unwrap(), name.clone(), FillingKind::Replacement);
         let mut lines = Vec::new();
@@ -64,7 +66,8 @@ async fn at_most<T>(mut polls: u32, future: impl Future<Output = T>) -> Option<T
 
 #[tokio::test]
 async fn the_work_directory_of_a_killed_command_is_deleted() {
-    let (dir, logs) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let logs = tempfile::tempdir().unwrap();
     let work = format!("--work-dir={}", dir.path().display());
     let count = || std::fs::read_dir(dir.path()).unwrap().count();
     // This command waits for an adapter that never answers.
@@ -86,7 +89,8 @@ async fn the_work_directory_of_a_killed_command_is_deleted() {
 #[tokio::test]
 async fn a_restore_says_that_a_killed_adapters_store_lacks_writes() {
     let deployment = start().await;
-    let (adapter, dry_run) = (&deployment[0], ["--file=unused", "--dry-run"]);
+    let adapter = &deployment[0];
+    let dry_run = ["--file=unused", "--dry-run"];
     let dir = adapter.data_dir().display().to_string();
     put(&deployment[0], "flushed").await;
     adapter.stop().await.unwrap();
@@ -110,7 +114,8 @@ async fn a_restore_says_that_a_killed_adapters_store_lacks_writes() {
 #[tokio::test]
 async fn two_restores_of_one_source_do_not_splice_in_the_archive() {
     let deployment = start().await;
-    let (_archiver, adapter) = (start_archiver(&deployment), &deployment[0]);
+    let _archiver = start_archiver(&deployment);
+    let adapter = &deployment[0];
     put(&deployment[0], "kept").await;
     let snapshot = deployment.path("snapshot.db");
     run_restore(&deployment, &adapter.client_url(), &["--file", &snapshot]).unwrap();
@@ -135,10 +140,12 @@ async fn two_restores_of_one_source_do_not_splice_in_the_archive() {
 #[tokio::test]
 async fn the_archiver_follows_a_replacement_but_not_a_created_journal() {
     let deployment = start().await;
-    let (archiver, adapter) = (start_archiver(&deployment), &deployment[0]);
+    let archiver = start_archiver(&deployment);
+    let adapter = &deployment[0];
     put(&deployment[0], "kept").await;
     archived(&deployment, 1, &[]).await;
-    let (snapshot, first) = (deployment.path("snapshot.db"), timelines(&deployment).remove(0));
+    let snapshot = deployment.path("snapshot.db");
+    let first = timelines(&deployment).remove(0);
     run_restore(&deployment, &adapter.client_url(), &["--file", &snapshot]).unwrap();
 
     // The archiver misses both a write and the replacement.

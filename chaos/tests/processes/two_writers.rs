@@ -14,7 +14,8 @@ async fn a_linearizable_read_sees_writes_of_the_other_adapter() {
     let deployment = Deployment::separate(2).start().await.unwrap();
     let mut readers = tokio::task::JoinSet::new();
     for number in 0..8 {
-        let (mut one, mut other) = (deployment.client(number % 2), deployment.client((number + 1) % 2));
+        let mut one = deployment.client(number % 2);
+        let mut other = deployment.client((number + 1) % 2);
         readers.spawn(async move {
             let key = format!("register/{number}");
             for count in 0..ROUNDS {

@@ -16,7 +16,8 @@ use tokio::net::TcpStream;
 
 /// The tenant `alice` may use the keys below `/alice/`.
 async fn only_root_learns_keys(deployment: Deployment) {
-    let (server, channel) = (&deployment[0], deployment.client(0).channel);
+    let server = &deployment[0];
+    let channel = deployment.client(0).channel;
     let mut auth = AuthClient::new(channel.clone());
     auth.role_add(AuthRoleAddRequest { name: "alice".into() }).await.unwrap();
     let perm = Permission { perm_type: Type::Readwrite.into(), key: "/alice/".into(), range_end: "/alice0".into() };

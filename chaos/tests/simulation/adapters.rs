@@ -6,7 +6,8 @@ use super::{assert_found, number, run_scenario, share_of, sim, text, trace_of};
 
 #[test]
 fn random_worlds_with_adapters_have_no_violation() {
-    let (first, count) = (number("SIM_FIRST", 0), number("SIM_ADAPTER_SEEDS", share_of(100).max(2)));
+    let first = number("SIM_FIRST", 0);
+    let count = number("SIM_ADAPTER_SEEDS", share_of(100).max(2));
     let middle = first + count / 2;
     for (adapters, first, end) in [("2", first, middle), ("3", middle, first + count)] {
         let output = sim(&["--adapters", adapters, "--seeds", &format!("{first}..{end}")]);

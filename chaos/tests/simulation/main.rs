@@ -82,7 +82,8 @@ fn a_seed_is_deterministic() {
 
 #[test]
 fn random_worlds_have_no_violation() {
-    let (first, count) = (number("SIM_FIRST", 0), number("SIM_SEEDS", share_of(150)));
+    let first = number("SIM_FIRST", 0);
+    let count = number("SIM_SEEDS", share_of(150));
     let output = sim(&["--seeds", &format!("{first}..{}", first + count)]);
     let output_text = text(&output);
     println!("{}", output_text.lines().filter(|line| !line.starts_with("    ")).collect::<Vec<_>>().join("\n"));

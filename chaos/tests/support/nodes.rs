@@ -167,7 +167,8 @@ pub fn stall(cluster: &Cluster, leader: usize) {
 
 /// Makes this node the leader of a journal.
 pub async fn give_leadership(cluster: &Cluster, journal: JournalId, number: usize) {
-    let (admin, id) = (cluster.client().unwrap().admin(), NodeId(cluster.status(number).await.unwrap().node_id));
+    let admin = cluster.client().unwrap().admin();
+    let id = NodeId(cluster.status(number).await.unwrap().node_id);
     eventually("the node leads", async || {
         let _ = admin.transfer_leader(journal, Some(id)).await;
         cluster.status(number).await.is_ok_and(|status| status.group(journal).is_some_and(|group| group.leads()))

@@ -106,7 +106,8 @@ impl<F: Read + Seek> Reader<F> {
     /// The next rows, in revision order. They may include rows that the last compaction made unreadable, but that etcd
     /// has not deleted yet. Empty at the end of the database.
     pub fn rows(&mut self) -> Result<Vec<Row>, Unreadable> {
-        let (mut rows, mut bytes) = (Vec::new(), 0);
+        let mut rows = Vec::new();
+        let mut bytes = 0;
         while rows.len() < PIECE_ROWS
             && bytes < PIECE_BYTES
             && self.rows.visited_bytes(&self.database) < self.bytes_max
@@ -167,7 +168,8 @@ fn check_sum(file: &mut (impl Read + Seek)) -> Result<(), Unreadable> {
     let length = file.seek(SeekFrom::End(0))?;
     let Some((mut hash, hash_bytes)) = Checksum::in_file_of(length) else { return Ok(()) };
     file.seek(SeekFrom::Start(0))?;
-    let (mut piece, mut left) = (vec![0; HASHED_BYTES], length - hash_bytes as u64);
+    let mut piece = vec![0; HASHED_BYTES];
+    let mut left = length - hash_bytes as u64;
     while left > 0 {
         let part = &mut piece[..left.min(HASHED_BYTES as u64) as usize];
         file.read_exact(part)?;
@@ -298,7 +300,8 @@ mod tests {
     #[test]
     fn a_stamp_counts_only_at_its_own_revision() {
         for (revision, is_valid) in [(1, true), (7, false)] {
-            let (stamp, mut file) = (Stamp { key: 2, lineage: 3, generation: 4, position: 5, revision }, Vec::new());
+            let stamp = Stamp { key: 2, lineage: 3, generation: 4, position: 5, revision };
+            let mut file = Vec::new();
             Writer::new(&State::new(1), 2, Some(stamp), std::iter::empty(), Checksum::sha256(), &mut file)
                 .finish(&mut file)
                 .unwrap();
@@ -309,9 +312,11 @@ mod tests {
     #[test]
     fn members_are_read_as_they_were_written() {
         let urls = |url: &str| vec![url.to_owned()];
-        let (peer_urls, client_urls) = (urls("http://a:2380"), urls("http://a:2379"));
+        let peer_urls = urls("http://a:2380");
+        let client_urls = urls("http://a:2379");
         let member = Member { id: u64::MAX, name: "a".into(), peer_urls, client_urls, ..Member::default() };
-        let (mut state, mut file) = (State::new(1), Vec::new());
+        let mut state = State::new(1);
+        let mut file = Vec::new();
         state.keep_members([member.clone()]);
         Writer::new(&state, 2, None, std::iter::empty(), Checksum::sha256(), &mut file).finish(&mut file).unwrap();
         assert_eq!(Reader::new(Cursor::new(file)).unwrap().members().unwrap(), [member]);
@@ -320,7 +325,8 @@ mod tests {
     /// A database with these values in `meta`.
     fn database(meta: &[(&[u8], &[u8])]) -> Vec<u8> {
         let item = |(key, value): (&[u8], &[u8])| (key.to_vec(), value.to_vec());
-        let (mut next, mut end) = (bolt::FIRST, Vec::new());
+        let mut next = bolt::FIRST;
+        let mut end = Vec::new();
         let mut bucket = |name: &[u8], items: Items| (name.to_vec(), bolt::bucket(&items, &mut next, &mut end));
         let meta = meta.iter().copied().map(item).collect();
         let buckets = vec![bucket(KEY, Items::new()), bucket(META, meta)];
@@ -346,7 +352,8 @@ mod tests {
         let auth = Auth::new(true, 7, users, [("r".to_owned(), role)]);
         let imported =
             Imported { revision: 1, compact_revision: -1, leases: Vec::new(), alarms: Vec::new(), auth: auth.clone() };
-        let (state, mut file) = (Restore::import(imported).finish().unwrap(), Vec::new());
+        let state = Restore::import(imported).finish().unwrap();
+        let mut file = Vec::new();
         Writer::new(&state, 2, None, std::iter::empty(), Checksum::sha256(), &mut file).finish(&mut file).unwrap();
         let found = read(&file).unwrap().auth;
         assert!(found.is_enabled());
@@ -356,7 +363,8 @@ mod tests {
     #[test]
     fn a_scheduled_compaction_counts_as_done() {
         let revision = |n: u8| [&[0, 0, 0, 0, 0, 0, 0, n, b'_'][..], &[0; 8]].concat();
-        let (finished, scheduled) = (revision(7), revision(9));
+        let finished = revision(7);
+        let scheduled = revision(9);
         let file = database(&[(FINISHED_COMPACTION, &finished), (SCHEDULED_COMPACTION, &scheduled)]);
         let imported = read(&file).unwrap();
         assert_eq!((imported.compact_revision, imported.revision), (9, 9));

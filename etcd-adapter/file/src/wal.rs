@@ -172,7 +172,8 @@ impl<R: Read> Tail<R> {
     /// Creates a reader that begins after the entry `index`. Each segment is given as its name, length and content.
     pub(crate) fn new(segments: Vec<(String, u64, R)>, index: u64) -> Tail<R> {
         let segments = segments.into_iter().map(|(name, bytes, file)| Segment { name, file, bytes, at: 0 }).collect();
-        let (crc, waiting) = (0, VecDeque::new());
+        let crc = 0;
+        let waiting = VecDeque::new();
         Tail {
             segments,
             crc,
@@ -421,7 +422,8 @@ mod tests {
 
     /// A segment with these records.
     fn segment(records: impl IntoIterator<Item = (i64, Vec<u8>)>) -> Vec<u8> {
-        let (mut out, mut crc) = (Vec::new(), 0);
+        let mut out = Vec::new();
+        let mut crc = 0;
         for (kind, data) in records {
             crc = crc32c::crc32c_append(crc, &data);
             let record = Record { kind, crc, data: data.into() }.encode_to_vec();

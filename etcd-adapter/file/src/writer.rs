@@ -39,7 +39,8 @@ impl Writer {
         out: &mut Vec<u8>,
     ) -> Writer {
         let layout = Layout::of(lengths);
-        let (mut next, mut end) = (bolt::FIRST + layout.pages(), Vec::new());
+        let mut next = bolt::FIRST + layout.pages();
+        let mut end = Vec::new();
         let mut buckets = vec![(KEY.to_vec(), layout.bucket(bolt::FIRST))];
         for (name, mut items) in others(state, term, stamp) {
             items.sort();
@@ -49,7 +50,8 @@ impl Writer {
         let begin = bolt::root(&buckets, &mut next, &mut end);
         hash.update(&begin);
         out.extend(begin);
-        let (rows, bytes) = (Tree::new(layout, bolt::FIRST), next * bolt::PAGE_BYTES as u64);
+        let rows = Tree::new(layout, bolt::FIRST);
+        let bytes = next * bolt::PAGE_BYTES as u64;
         Writer { rows, end, bytes, hash, key: Vec::new(), value: Vec::new() }
     }
 
@@ -93,7 +95,8 @@ fn others(state: &State, term: u64, stamp: Option<Stamp>) -> [(&'static [u8], It
         (id.to_be_bytes().to_vec(), Lease { id: *id, ttl: lease.ttl, remaining_ttl: 0 }.encode_to_vec())
     };
     let ids = |learner| state.members().filter(|member| member.learner == learner).map(|member| member.id).collect();
-    let (voters, learners): (Vec<u64>, Vec<u64>) = (ids(false), ids(true));
+    let voters: Vec<u64> = ids(false);
+    let learners: Vec<u64> = ids(true);
     let conf_state = json!({ "voters": voters, "learners": learners, "auto_leave": false });
     let mut meta = vec![
         item(CONF_STATE, conf_state.to_string().as_bytes()),

@@ -136,11 +136,13 @@ pub fn enveloped(message: &[u8]) -> Bytes {
 /// arrives, and whether the client ever reads. Returns a label for the outcome, for the statistics of the fuzz test.
 pub fn session(data: &[u8]) -> &'static str {
     let Some((how, bytes)) = data.split_first() else { return "nothing" };
-    let (reads, step) = (how & 1 == 0, 1 + usize::from(how >> 1) * 17);
+    let reads = how & 1 == 0;
+    let step = 1 + usize::from(how >> 1) * 17;
     let echo = Echo::default();
     let mut session = Session::new(echo.clone(), Some(STREAMS_MAX as u32), Duration::ZERO, account(MEMORY_BYTES));
     session.register(Waker::noop());
-    let (mut begin, mut end) = (0, 0);
+    let mut begin = 0;
+    let mut end = 0;
     while end < bytes.len() && !session.is_finished() && !session.must_stop_reading() {
         end = bytes.len().min(end + step);
         loop {
@@ -186,7 +188,11 @@ pub fn account(bytes_max: usize) -> Account {
 
 /// Asserts that each byte counter of a session equals the sum over its streams.
 pub fn check_counts<A: Handler>(session: &mut Session<A>) {
-    let (mut request_bytes, mut admitted_bytes, mut bodies, mut unsent, mut parked) = (0, 0, 0, 0, 0);
+    let mut request_bytes = 0;
+    let mut admitted_bytes = 0;
+    let mut bodies = 0;
+    let mut unsent = 0;
+    let mut parked = 0;
     for (_, stream) in session.streams.iter() {
         request_bytes += stream.request_bytes;
         admitted_bytes += stream.admitted_bytes;

@@ -122,9 +122,11 @@ pub fn open_archive(settings: &Settings) -> anyhow::Result<Archive> {
 
 /// The work of the archiver's process, until `stop`.
 pub async fn work(settings: Settings, endpoints: Vec<String>, mut stop: Signal) -> anyhow::Result<()> {
-    let ((own, _), (scrapes, _)) = (passed::receive(io::stdin())?, passed::receive(io::stdin())?);
+    let (own, _) = passed::receive(io::stdin())?;
+    let (scrapes, _) = passed::receive(io::stdin())?;
     let Source::Cluster(journal) = &settings.config.source else { anyhow::bail!("a member has no ephemeral journal") };
-    let (peers, directory) = (Peers::new(&settings)?, Directory::of(&settings));
+    let peers = Peers::new(&settings)?;
+    let directory = Directory::of(&settings);
     let nodes = Nodes { peers, own, address: settings.address.clone(), directory };
     let cluster = Cluster::new(endpoints, Arc::new(nodes), Default::default())?;
     let admin = cluster.fresh().admin();

@@ -125,7 +125,8 @@ pub async fn form(member: &Member, mut record: Record) -> anyhow::Result<()> {
 
 /// Every forming member creates the journal, because any other may die first. A journal that exists stays as it is.
 async fn create_journal(member: &Member) -> anyhow::Result<()> {
-    let (cluster, name) = (wait_for_cluster(member).await?, member.journal_name()?);
+    let cluster = wait_for_cluster(member).await?;
+    let name = member.journal_name()?;
     let mut logged = String::new();
     while let Err(error) = cluster.admin().create(&name, TrimPolicy::Checkpointed, 0).await {
         if std::mem::replace(&mut logged, error.to_string()) != logged {
@@ -226,7 +227,8 @@ async fn node_at(member: &Member, url: &Url) -> Option<NodeStatus> {
 
 /// The refusal of a member whose node has forgotten its votes and entries.
 pub fn lost_data(settings: &Settings) -> anyhow::Error {
-    let (name, url) = (&settings.config.name, &settings.peer_url.text);
+    let name = &settings.config.name;
+    let url = &settings.peer_url.text;
     anyhow!("member {name} ({url}) has lost its data: remove it and add it again. Nothing was changed")
 }
 
@@ -240,7 +242,8 @@ fn is_existing(settings: &Settings) -> anyhow::Result<bool> {
 
 impl Initial {
     fn of(settings: &Settings) -> anyhow::Result<Initial> {
-        let (given, name) = (&settings.given, settings.config.name.as_str());
+        let given = &settings.given;
+        let name = settings.config.name.as_str();
         if let Some(flag) =
             ["discovery", "discovery-srv", "discovery-endpoints"].iter().find(|it| given.text(it).is_some())
         {

@@ -81,7 +81,8 @@ pub fn main(assignment: &str) -> ExitCode {
 async fn run_adapter(settings: Settings, plan: AdapterPlan) -> Result<(), End> {
     let (own, _) = passed::receive(io::stdin()).context("the supervisor is gone")?;
     let (archiver, _) = passed::receive(io::stdin()).context("the supervisor is gone")?;
-    let (peers, directory) = (Peers::new(&settings)?, Directory::of(&settings));
+    let peers = Peers::new(&settings)?;
+    let directory = Directory::of(&settings);
     // `kubeadm reset` empties the directory of a member that still runs, and the next `join` needs it to stay empty.
     if !directory.member.exists() {
         return Err(End::Emptied);
@@ -232,7 +233,8 @@ async fn admit(queue: passed::Receiver, peers: Arc<Peers>, admitted: mpsc::Sende
             metrics::answer(stream, render(&handle()));
             continue;
         }
-        let (peers, admitted) = (peers.clone(), admitted.clone());
+        let peers = peers.clone();
+        let admitted = admitted.clone();
         tokio::spawn(async move {
             let address = SocketAddr::new(stream.address().unwrap_or(Ipv4Addr::LOCALHOST.into()), 0);
             if let Ok(io) = peers.admit(stream, tag == TLS).await {

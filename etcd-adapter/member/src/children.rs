@@ -129,8 +129,11 @@ impl Handle {
             return;
         }
         self.failure.send_replace(None);
-        let ((stop, stops), ended) = (mpsc::channel(1), CancellationToken::new());
-        let (task, failure, guard) = (task(stops), self.failure.clone(), ended.clone().drop_guard());
+        let (stop, stops) = mpsc::channel(1);
+        let ended = CancellationToken::new();
+        let task = task(stops);
+        let failure = self.failure.clone();
+        let guard = ended.clone().drop_guard();
         let task = tokio::spawn(async move {
             failure.send_replace(task.await.err().map(|error| format!("{error:#}")));
             drop(guard);
@@ -289,8 +292,10 @@ impl Adapter {
         let queues = vec![ports.to_node.try_clone()?, ports.to_archiver.try_clone()?];
         let launch = Launch::of_member(MemberLaunch { command, queues });
         let listeners = [&ports.clients[..], &ports.metrics[..], &ports.tunnels[..]].concat();
-        let (is_ready, has_users) = (ports.adapter_serves.clone(), self.has_users.clone());
-        let (config, stop_member) = (plan.config(&self.settings), self.stop_member.clone());
+        let is_ready = ports.adapter_serves.clone();
+        let has_users = self.has_users.clone();
+        let config = plan.config(&self.settings);
+        let stop_member = self.stop_member.clone();
         let hooks = MemberHooks { notes: self.notes.clone(), is_ready, has_users, stopping: stop_member.clone() };
         self.handle.start(|stops| async move {
             let ended = supervisor::run_in_member(config, launch, listeners, stops, hooks).await;

@@ -58,7 +58,8 @@ impl Member {
                 "the peer port is as open as etcd's: a program that reaches it can read and change all data"
             );
         }
-        let (notes, stop) = (watch::Sender::new(String::new()), CancellationToken::new());
+        let notes = watch::Sender::new(String::new());
+        let stop = CancellationToken::new();
         Ok(Arc::new(Member {
             node: Node::new(settings.clone(), ports.clone()),
             adapter: Adapter::new(settings.clone(), ports.clone(), notes.subscribe(), stop.clone()),
@@ -78,7 +79,8 @@ impl Member {
 
     /// A client of the nodes at these addresses. The member's own node has the address `settings.address`.
     pub fn cluster(&self, endpoints: Vec<String>) -> anyhow::Result<Cluster> {
-        let (peers, own) = (self.peers.clone(), self.ports.to_node.try_clone()?);
+        let peers = self.peers.clone();
+        let own = self.ports.to_node.try_clone()?;
         let nodes = Nodes { peers, own, address: self.settings.address.clone(), directory: self.directory.clone() };
         Cluster::new(endpoints, Arc::new(nodes), Default::default()).context("a node's address cannot be used")
     }

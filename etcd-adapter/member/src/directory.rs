@@ -228,7 +228,8 @@ impl Directory {
 
     /// Replaces the file `member/NAME` atomically.
     pub fn write_text(&self, name: &str, text: &str) -> anyhow::Result<()> {
-        let (path, new) = (self.member.join(name), self.member.join(format!("{name}.new")));
+        let path = self.member.join(name);
+        let new = self.member.join(format!("{name}.new"));
         let written = || {
             create_dir(&self.member)?;
             let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
@@ -287,7 +288,8 @@ impl Directory {
     }
 
     fn exchange(&self) -> anyhow::Result<()> {
-        let (guard_file, other) = (self.member.join(GUARD_FILE), self.member.join(ETCD_SNAP));
+        let guard_file = self.member.join(GUARD_FILE);
+        let other = self.member.join(ETCD_SNAP);
         let exchanged = renameat_with(CWD, &guard_file, CWD, &other, RenameFlags::EXCHANGE).map_err(io::Error::from);
         let synced = exchanged.and_then(|()| sync(&self.member));
         synced.with_context(|| format!("cannot exchange {} and {}", guard_file.display(), other.display()))
@@ -336,7 +338,8 @@ pub fn space_low(total: u64) -> SpaceThreshold {
 
 /// The first of `NAME`, `NAME.2`, `NAME.3` and so on that is not taken.
 pub fn free_name(name: &str, is_taken: impl Fn(&str) -> bool) -> String {
-    let (mut free, mut number) = (name.to_owned(), 1);
+    let mut free = name.to_owned();
+    let mut number = 1;
     while is_taken(&free) {
         number += 1;
         free = format!("{name}.{number}");

@@ -83,7 +83,8 @@ pub async fn decide(member: &Member) -> anyhow::Result<()> {
 /// Whether the other nodes have a majority. This member's node does not run, so only they can confirm the journal's
 /// tail. A majority that answers counts too, even without a leader, because it may only be slow to elect one.
 async fn have_majority(member: &Member, file: &NodeFile, others: Vec<String>) -> anyhow::Result<bool> {
-    let (cluster, name) = (member.cluster(others.clone())?, member.journal_name()?);
+    let cluster = member.cluster(others.clone())?;
+    let name = member.journal_name()?;
     if async { cluster.journal(&name).await?.check_tail().await }.await.is_ok() {
         return Ok(true);
     }
@@ -114,20 +115,25 @@ pub async fn finish(member: &Member, record: Record, kept: &str) -> anyhow::Resu
 
 /// Publishes the furthest copy in the new cluster. `old` is the old node's directory.
 async fn fill(member: &Member, old: &Path) -> anyhow::Result<()> {
-    let (cluster, name) = (wait_for_cluster(member).await?, member.journal_name()?);
+    let cluster = wait_for_cluster(member).await?;
+    let name = member.journal_name()?;
     // An earlier start has published the journal, and was killed before it could write the record.
     if cluster.admin().list().await?.iter().any(|journal| journal.name == name.as_str()) {
         return Ok(());
     }
-    let (mut given, mut continues) = (Vec::new(), None);
+    let mut given = Vec::new();
+    let mut continues = None;
     if old.join("node").exists() {
-        let (dir, name, path) = (old.to_owned(), name.clone(), old.display().to_string());
+        let dir = old.to_owned();
+        let name = name.clone();
+        let path = old.display().to_string();
         let log = spawn_blocking(move || stopped_journal(Arc::new(RealFs), &dir, &name, true)).await?;
         let advice = "repair it (damage.md), or move all that it holds elsewhere to continue from the store alone";
         given.push(Given::log(&path, log.with_context(|| format!("cannot read {path}: {advice}"))?));
         continues = Some(path);
     }
-    let (config, store_dir) = (&member.settings.config, member.settings.config.data_dir.clone());
+    let config = &member.settings.config;
+    let store_dir = member.settings.config.data_dir.clone();
     match spawn_blocking(move || Given::stopped_adapter(&store_dir)).await? {
         Ok(store) => {
             given.push(store.of_adapter(&config.name));
@@ -154,7 +160,8 @@ async fn own_archive(member: &Member, given: &[Given]) -> anyhow::Result<Option<
     if member.settings.archive.is_none() {
         return Ok(None);
     }
-    let (archive, name) = (open_archive(&member.settings)?, member.journal_name()?);
+    let archive = open_archive(&member.settings)?;
+    let name = member.journal_name()?;
     let latest = timeout(ARCHIVE_MAX, choose(&archive, Some(name.as_str()), Moment::Newest));
     let latest = latest.await.context("no answer")??.0.identity();
     ensure!(given.iter().any(|copy| copy.journal() == latest), "its latest journal is not this member's");

@@ -114,7 +114,8 @@ fn code_of(error: &MemberError) -> ExitCode {
 
 /// Runs the member until a signal stops it. A second signal ends it at once.
 async fn supervise(settings: Settings, name: &Path, manager: ServiceManager) -> Result<(), MemberError> {
-    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
     // A member has no planned restart, and certificates are reloaded without a signal.
     let _ignored = signal(SignalKind::hangup())?;
     let member = Member::open(settings, config::program(name)?).await?;

@@ -37,7 +37,8 @@ pub fn reader(queue: OwnedFd) -> ReadMetrics {
 }
 
 async fn read(queue: Arc<OwnedFd>) -> io::Result<String> {
-    let ((ours, theirs), mut page) = (UnixStream::pair()?, String::new());
+    let (ours, theirs) = UnixStream::pair()?;
+    let mut page = String::new();
     passed::send(&*queue, theirs, METRICS)?;
     timeout(PAGE_MAX, ours.take(PAGE_BYTES_MAX).read_to_string(&mut page)).await??;
     if page.ends_with(END) { Ok(page) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
@@ -57,7 +58,8 @@ mod tests {
     #[tokio::test]
     async fn only_a_whole_page_is_served() {
         let (to_process, of_process) = passed::queue().unwrap();
-        let (read, queue) = (reader(to_process), passed::Receiver::new(of_process).unwrap());
+        let read = reader(to_process);
+        let queue = passed::Receiver::new(of_process).unwrap();
         let whole = async { answer(queue.next().await.unwrap().0, "a 1\nb 1\n".into()) };
         assert!(tokio::join!(read(), whole).0.unwrap().starts_with("a 1\nb 1\n"));
         let part = async { queue.next().await.unwrap().0.bare().write_all(b"a 1\n").await.unwrap() };

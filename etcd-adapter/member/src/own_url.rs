@@ -48,7 +48,8 @@ fn of_node(settings: &Settings, directory: &Directory, first: Option<String>) ->
     let file = directory.node_file().ok()?;
     let listed = file.as_ref().and_then(|file| nodes_in(file).iter().find(|node| node.node_id == file.node_id));
     let address = listed.map(|node| node.address.clone()).or(first)?;
-    let (port, urls) = (&address[address.rfind(':')?..], &settings.listen_peer);
+    let port = &address[address.rfind(':')?..];
+    let urls = &settings.listen_peer;
     let listener = urls.iter().find(|url| address_of(url).is_ok_and(|own| own.ends_with(port))).or(urls.first())?;
     Some(format!("{}://{address}", listener.text.split_once("://")?.0))
 }

@@ -62,7 +62,8 @@ pub struct Peers {
 
 impl Peers {
     pub fn new(settings: &Settings) -> anyhow::Result<Arc<Peers>> {
-        let (mut server, mut client) = (settings.config.peers.tls.clone(), settings.config.peers.tls.clone());
+        let mut server = settings.config.peers.tls.clone();
+        let mut client = settings.config.peers.tls.clone();
         let own = ["peer-client-cert-file", "peer-client-key-file"].map(|name| settings.given.text(name));
         if let ([Some(cert), Some(key)], Some(server), Some(client)) = (own, &mut server, &mut client) {
             client.identity = Identity { cert: cert.into(), key: key.into() };
@@ -88,7 +89,8 @@ impl Peers {
         if !has_tls {
             return Ok(stream.bare());
         }
-        let (address, server) = (stream.address(), self.server.clone().ok_or(io::ErrorKind::Unsupported)?);
+        let address = stream.address();
+        let server = self.server.clone().ok_or(io::ErrorKind::Unsupported)?;
         let (io, security) = admitted(stream, Some(server), false).await?;
         if let Some(certificate) = security.certificate {
             let peers = self.clone();
@@ -234,7 +236,8 @@ pub fn nodes_in(file: &NodeFile) -> &[identity::Member] {
 fn may_connect_from(certificate: &[u8], address: IpAddr) -> bool {
     let Ok((_, certificate)) = X509Certificate::from_der(certificate) else { return false };
     let Ok(alternatives) = certificate.subject_alternative_name() else { return false };
-    let (mut addresses, mut hosts) = (Vec::new(), Vec::new());
+    let mut addresses = Vec::new();
+    let mut hosts = Vec::new();
     for name in alternatives.iter().flat_map(|extension| &extension.value.general_names) {
         match name {
             GeneralName::IPAddress(bytes) => addresses.push(ip(bytes)),
@@ -274,7 +277,8 @@ mod tests {
     /// The member's own URL has no TLS, and the peer fails every handshake.
     #[tokio::test]
     async fn a_peer_that_is_listed_with_tls_never_gets_plain_text() {
-        let (listener, dir) = (std::net::TcpListener::bind("127.0.0.1:0").unwrap(), tempfile::tempdir().unwrap());
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let address = listener.local_addr().unwrap().to_string();
         std::thread::spawn(move || listener.incoming().for_each(drop));
         let flags = format!("--data-dir={} --peer-auto-tls --listen-peer-urls=https://{address}", dir.path().display());

@@ -72,7 +72,8 @@ impl Ports {
     pub async fn open(settings: &Settings, peers: Arc<Peers>) -> anyhow::Result<Arc<Ports>> {
         let config = &settings.config;
         let of_peers = open(&settings.listen_peer, Role::Peers).await?;
-        let (mut tunnels, mut to_tunnels) = (Vec::new(), Vec::new());
+        let mut tunnels = Vec::new();
+        let mut to_tunnels = Vec::new();
         for url in &config.peers.listen {
             let (sender, receiver) = passed::queue()?;
             tunnels.push(Arc::new(ClientListener::inherited(receiver, url.clone(), Role::Peers)?));
@@ -115,7 +116,8 @@ impl Ports {
     async fn accept(self: Arc<Self>, listener: Arc<ClientListener>) {
         loop {
             let stream = listener.next().await;
-            let (ports, url) = (self.clone(), listener.url.clone());
+            let ports = self.clone();
+            let url = listener.url.clone();
             tokio::spawn(async move {
                 if let Err(error) = ports.route(stream, &url).await {
                     tracing::debug!("a connection to the peer port is closed: {error}");
@@ -263,7 +265,8 @@ mod tests {
         theirs.writable().await.unwrap();
         theirs.try_write(&client_hello(None)[..20]).unwrap();
         ours.readable().await.unwrap();
-        let (mut stream, mut polls) = (Stream::Unix(ours), 0);
+        let mut stream = Stream::Unix(ours);
+        let mut polls = 0;
         let mut peeking = std::pin::pin!(peek(&mut stream));
         let counted = std::future::poll_fn(|cx| {
             polls += 1;

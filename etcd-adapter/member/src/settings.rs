@@ -153,7 +153,8 @@ impl Given {
     pub fn collect(matches: &ArgMatches, environment: &BTreeMap<String, String>) -> Result<Given, LoadError> {
         let by_flag = |name: &str| matches.try_get_one::<String>(name).ok().flatten().cloned();
         let by_variable = |name: &str| environment.get(&variable("ETCD_", name)).filter(|it| !it.is_empty()).cloned();
-        let (mut values, mut problems) = (BTreeMap::new(), Vec::new());
+        let mut values = BTreeMap::new();
+        let mut problems = Vec::new();
         if let Some(path) = by_flag(FILE).or_else(|| by_variable(FILE)).filter(|path| !path.is_empty()) {
             let unreadable = |error| vec![format!("{FILE}: {path} cannot be read: {error}")];
             let text = std::fs::read_to_string(&path).map_err(unreadable).map_err(LoadError::Invalid)?;

@@ -44,7 +44,9 @@ pub fn check_policy(description: &Description) -> Result<(), OtherProgram> {
 pub async fn check(journal: &dyn ReadJournal, description: &Description) -> Result<(), OtherProgram> {
     check_policy(description)?;
     let has_only_foreign = async {
-        let (mut runs, mut next, mut foreign) = (journal.tail(description.start).await.ok()?, description.start, 0);
+        let mut runs = journal.tail(description.start).await.ok()?;
+        let mut next = description.start;
+        let mut foreign = 0;
         while next < description.tail && foreign < ENTRIES_READ {
             let run = runs.next().await?.ok()?;
             for entry in run.entries {

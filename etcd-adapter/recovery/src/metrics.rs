@@ -94,7 +94,8 @@ pub async fn serve(listener: TcpListener, metrics: Arc<Metrics>) {
             tokio::time::sleep(Duration::from_millis(100)).await;
             continue;
         };
-        let (metrics, limit) = (metrics.clone(), limit.clone());
+        let metrics = metrics.clone();
+        let limit = limit.clone();
         let answer = service_fn(move |request: Request<hyper::body::Incoming>| {
             let is_known = request.uri().path() == "/metrics";
             let mut response =
@@ -117,7 +118,8 @@ mod tests {
     fn alerts_and_panels_name_only_metrics_that_exist() {
         let deploy = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy");
         let texts = ["alerts.yaml", "dashboard.json"].map(|file| std::fs::read_to_string(deploy.join(file)).unwrap());
-        let (text, page) = (texts.concat(), Metrics::default().page());
+        let text = texts.concat();
+        let page = Metrics::default().page();
         for word in text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_') {
             assert!(!word.starts_with("archive_") || page.contains(&format!("\n{word} ")), "{word}");
         }

@@ -56,7 +56,8 @@ pub async fn verify(archive: &Archive, timeline: Timeline, env: &Env) -> anyhow:
 
 /// The archiver's trial restores of the archive that `copier` writes. Returns only if `verify_every` is zero.
 pub async fn verify_repeatedly(copier: &Copier, verify_every: Duration, work: impl Fn() -> anyhow::Result<WorkDir>) {
-    let (Copier { archive, every, metrics, .. }, name) = (copier, copier.name.as_str());
+    let Copier { archive, every, metrics, .. } = copier;
+    let name = copier.name.as_str();
     if verify_every.is_zero() {
         return;
     }

@@ -37,9 +37,11 @@ async fn any_moment_is_restored_from_a_directory() {
 /// the archiver with a checkpoint interval of a year, so that the gap is the only possible reason for that copy.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_gap_after_a_trim_is_counted_and_ended_by_the_next_checkpoint() {
-    let (dir, world) = (memory_dir(), World::begin().await);
+    let dir = memory_dir();
+    let world = World::begin().await;
     let archive = Archive::open(dir.path().to_str().unwrap()).unwrap();
-    let (copying, timeline) = (world.archive(&archive), world.timeline().await);
+    let copying = world.archive(&archive);
+    let timeline = world.timeline().await;
     world.put_without_gap(&archive, 0..300).await;
     until(&archive, timeline, |contents| !contents.checkpoints.is_empty()).await;
     copying.abort();
@@ -87,9 +89,11 @@ fn damage(archive: &Path, directory: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn damage_in_an_archive_is_reported_and_never_restored() {
-    let (dir, world) = (memory_dir(), World::begin().await);
+    let dir = memory_dir();
+    let world = World::begin().await;
     let archive = Archive::open(dir.path().to_str().unwrap()).unwrap();
-    let (copying, timeline) = (world.archive(&archive), world.timeline().await);
+    let copying = world.archive(&archive);
+    let timeline = world.timeline().await;
     until(&archive, timeline, |contents| contents.end().is_some()).await;
     let mut last = (0, 0);
     for value in 0..100 {
@@ -113,11 +117,13 @@ async fn damage_in_an_archive_is_reported_and_never_restored() {
 /// restore can notice the change only by comparing hashes.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_trial_restore_fails_if_a_content_hash_differs() {
-    let (dir, world) = (memory_dir(), World::begin().await);
+    let dir = memory_dir();
+    let world = World::begin().await;
     let archive = Archive::open(dir.path().to_str().unwrap()).unwrap();
     // The archiver measures its checkpoint interval on the journal's clock, which stands still after the last put. With
     // an interval above zero, the newest checkpoint might never become due for copying.
-    let (copying, timeline) = (world.archive_with(&archive, Duration::ZERO, None), world.timeline().await);
+    let copying = world.archive_with(&archive, Duration::ZERO, None);
+    let timeline = world.timeline().await;
     until(&archive, timeline, |contents| contents.end().is_some()).await;
     for value in 0..100 {
         world.put(value).await;
@@ -155,7 +161,8 @@ async fn a_running_journal_is_rehearsed_from_its_older_checkpoint() {
     let checkpoints = world.journal.describe().await.unwrap().checkpoints;
     let bases: Vec<_> = checkpoints.iter().filter_map(|it| Some(it.registered?.position)).collect();
     let rehearse = async |since: Option<Position>| {
-        let (journal, work) = (Arc::new(world.journal.clone()), memory_dir());
+        let journal = Arc::new(world.journal.clone());
+        let work = memory_dir();
         rehearsal::of_journal(journal, since.map(Moment::Position), &env(work.path())).await
     };
     assert_eq!(rehearse(None).await.unwrap().from, bases[0].next());
@@ -166,7 +173,8 @@ async fn a_running_journal_is_rehearsed_from_its_older_checkpoint() {
 /// The archive ends with an entry whose producer began at a position at which this history has no `Hello`.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_trial_restore_fails_at_an_entry_of_another_history() {
-    let (world, archive) = (World::begin().await, Archive::open("memory:///spliced").unwrap());
+    let world = World::begin().await;
+    let archive = Archive::open("memory:///spliced").unwrap();
     world.put(0).await;
     world.adapter.shutdown().await;
     let timeline = archive.begin(&world.journal.describe().await.unwrap()).await.unwrap();
@@ -187,7 +195,8 @@ async fn a_trial_restore_fails_at_an_entry_of_another_history() {
 /// holds the history up to that moment.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_earlier_moment_is_served_without_a_change_to_the_cluster() {
-    let (world, mut puts) = (World::begin().await, Vec::new());
+    let world = World::begin().await;
+    let mut puts = Vec::new();
     for value in 0..30 {
         puts.push(world.put(value).await);
     }

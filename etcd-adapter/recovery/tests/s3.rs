@@ -43,7 +43,8 @@ impl S3 {
             .stderr(Stdio::null())
             .spawn()
             .unwrap();
-        let (filer, port) = (ports[4], ports[6]);
+        let filer = ports[4];
+        let port = ports[6];
         eventually("the server starts", async || make_directory(filer, "/buckets/backup/")).await.unwrap();
         S3 { process, port, _dir: dir }
     }

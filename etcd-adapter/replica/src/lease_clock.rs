@@ -214,7 +214,8 @@ impl LeaseClock {
         let mut proposals = self.expired();
         proposals.extend(self.silent());
         let is_due = |at: Option<Duration>, reading: Duration| at.is_some_and(|at| at <= reading);
-        let (silent_at, ends_at) = (self.leader_silent_at(), self.next_end());
+        let silent_at = self.leader_silent_at();
+        let ends_at = self.next_end();
         let leader_is_silent = is_due(silent_at, self.confirmed);
         let needs_entry =
             [silent_at, ends_at].into_iter().any(|at| is_due(at, self.now) && !is_due(at, self.confirmed));
@@ -258,7 +259,8 @@ impl LeaseClock {
     }
 
     fn silent(&mut self) -> Vec<Command> {
-        let (confirmed, silent_max) = (self.confirmed, self.silent_max);
+        let confirmed = self.confirmed;
+        let silent_max = self.silent_max;
         let mut proposals = Vec::new();
         for (producer, contact) in &mut self.contacts {
             if confirmed.saturating_sub(contact.since) >= silent_max {

@@ -323,8 +323,8 @@ mod tests {
         let journal = Arc::new(MemoryJournal::new("reading"));
         let (proposer, _proposals) = Proposals::for_tests(journal.clone());
         let answer = journal.check_tail().await.unwrap();
-        let (reads, metrics) =
-            (ReadConfirmation::new(proposer, answer.tail, answer, TIMEOUT), Arc::new(Metrics::default()));
+        let reads = ReadConfirmation::new(proposer, answer.tail, answer, TIMEOUT);
+        let metrics = Arc::new(Metrics::default());
         let mut read = std::pin::pin!(reads.confirm());
         // Nothing waits for the read's wake-up, as during a request.
         assert!(futures::poll!(&mut read).is_pending());

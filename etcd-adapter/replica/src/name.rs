@@ -153,7 +153,9 @@ mod tests {
             sleep(SILENT_MAX / 2).await;
             running.change_leader();
             sleep(SILENT_MAX).await;
-            let (peer_urls, client_urls, replaces) = (Vec::new(), Vec::new(), Position(1));
+            let peer_urls = Vec::new();
+            let client_urls = Vec::new();
+            let replaces = Position(1);
             let hello = Hello { name: "a".into(), peer_urls, client_urls, nonce: 1, replaces, level: 1, node: None };
             let producer = running.append(Entry::new(command::encode(&EntryBody::hello(hello)))).await.unwrap();
             report(running, producer, true).await;
@@ -164,7 +166,8 @@ mod tests {
 
     #[test]
     fn a_nonce_identifies_its_data_directory() {
-        let (one, two) = (Identity(1), Identity(2));
+        let one = Identity(1);
+        let two = Identity(2);
         assert!(one.drew(one.nonce(u64::MAX)) && !two.drew(one.nonce(u64::MAX)));
         assert_ne!(one.nonce(1), one.nonce(2));
     }

@@ -33,7 +33,8 @@ pub async fn run_lease_clock(replica: Arc<Replica>) {
         ticks.tick().await;
         let (leader, term, is_alone) =
             replica.view.with_state(|state| (state.leading_producer(), state.term(), state.producers().len() < 2));
-        let (now, last_entry) = (Instant::now(), replica.proposer.last_applied());
+        let now = Instant::now();
+        let last_entry = replica.proposer.last_applied();
         let leads = replica.proposer.producer() == Some(leader);
         let due = replica.leases.lock().tick(now, last_entry, (!leads).then_some(leader));
         due.proposals.into_iter().for_each(|command| replica.proposer.submit(command));
@@ -137,7 +138,9 @@ pub async fn auto_disarm(replica: Arc<Replica>) {
         });
         for alarm in raised {
             tracing::info!("enough space is free again, disarming the NOSPACE alarm");
-            let (action, member, kind) = (AlarmAction::Deactivate, alarm.member, alarm.kind);
+            let action = AlarmAction::Deactivate;
+            let member = alarm.member;
+            let kind = alarm.kind;
             replica.proposer.submit(Command::Alarm { action, member, kind });
         }
     }
@@ -146,7 +149,8 @@ pub async fn auto_disarm(replica: Arc<Replica>) {
 /// Logs when the journal stops answering, and when it answers again. A failover of the journal is too short to be
 /// logged.
 pub async fn watch_journal(replica: Arc<Replica>) {
-    let (mut answered, mut lost) = (false, false);
+    let mut answered = false;
+    let mut lost = false;
     loop {
         tokio::time::sleep(TICK).await;
         let answers = replica.has_leader();
@@ -180,7 +184,8 @@ pub async fn flush_without_journal(replica: Arc<Replica>, drive: Drive) {
 /// have space to run.
 pub async fn watch_store_space(replica: Arc<Replica>) {
     let Some(store_space) = &replica.store_space else { return };
-    let (mut ballast, mut standby) = (false, StandbyChecks::default());
+    let mut ballast = false;
+    let mut standby = StandbyChecks::default();
     loop {
         if !ballast {
             ballast = store_space.keep_ballast().unwrap_or_else(|error| {

@@ -63,7 +63,8 @@ struct File {
 
 impl Record {
     pub fn of(description: &Description) -> Record {
-        let (name, cluster_id) = (description.name.clone(), description.cluster_id.clone());
+        let name = description.name.clone();
+        let cluster_id = description.cluster_id.clone();
         Record { name, cluster_id, id: description.id, identity: description.identity(), is_ahead: false, fork: None }
     }
 
@@ -84,7 +85,8 @@ impl Record {
 
     pub(crate) fn encode(&self) -> io::Result<Vec<u8>> {
         let JournalIdentity { key, lineage: Lineage(lineage), generation } = self.identity;
-        let (journal, cluster_id) = (self.name.clone(), self.cluster_id.clone());
+        let journal = self.name.clone();
+        let cluster_id = self.cluster_id.clone();
         let fork = self.fork.clone().map(|fork| fork.0);
         let file = File { journal, cluster_id, id: self.id.0, key, lineage, generation, is_ahead: self.is_ahead, fork };
         Ok(serde_json::to_vec(&file)?)

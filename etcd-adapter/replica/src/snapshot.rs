@@ -222,7 +222,8 @@ impl Snapshot {
     /// Walks the index, and fills `places` with every version that can be read from the compact revision up to the
     /// snapshot's revision. A content hash covers the same versions.
     async fn list(&mut self) {
-        let (floor, bound) = (self.compact_revision, At::end_of(self.revision));
+        let floor = self.compact_revision;
+        let bound = At::end_of(self.revision);
         // Reserved exactly, because a growing list could take twice the memory.
         self.places.reserve_exact(self.view.with_state(|state| state.index().versions()) as usize);
         let mut next = Some(Key::from([]));
@@ -230,7 +231,8 @@ impl Snapshot {
             let places = &mut self.places;
             next = self.view.with_state(|state| {
                 state.index().content(&from, floor, bound, STEP_KEYS, &mut |key, version| {
-                    let (At { main, sub }, length) = (version.at, etcd_row::length(key, version) as u32);
+                    let At { main, sub } = version.at;
+                    let length = etcd_row::length(key, version) as u32;
                     places.push(Place { main, sub, length });
                 })
             });
@@ -304,7 +306,9 @@ mod tests {
     #[test]
     fn versions_are_sorted_when_they_are_read() {
         let row = |main, key: &str| {
-            let (at, key, value) = (At::start_of(main), key.as_bytes().into(), Bytes::from_static(b"v"));
+            let at = At::start_of(main);
+            let key = key.as_bytes().into();
+            let value = Bytes::from_static(b"v");
             Row { at, key, value, create: main, version: 1, lease: 0 }
         };
         let rows = vec![row(2, "b"), row(3, "a")];
@@ -315,7 +319,8 @@ mod tests {
         let store = Store::memory(Arc::new(Memory::new()));
         store.append(rows.clone()).unwrap();
         let view = View::new(Arc::new(RwLock::new(restore.finish().unwrap())), store);
-        let (snapshots, checkpoint) = (Snapshots::default(), JournalId(1));
+        let snapshots = Snapshots::default();
+        let checkpoint = JournalId(1);
         let opening = snapshots.open_after_marker(checkpoint);
         snapshots.serve(Some(checkpoint), &view).unwrap();
         let mut snapshot = futures::executor::block_on(opening).unwrap();

@@ -146,7 +146,8 @@ impl Replica {
     pub async fn offline(process: Process<'_>, tasks: &mut Tasks) -> anyhow::Result<Option<Arc<Replica>>> {
         let Process { config, env, .. } = process;
         let Some((record, store, state)) = boot::open_offline(config, env).await? else { return Ok(None) };
-        let (cluster_id, member) = (state.cluster(), own_member(config, &state).map(|member| member.id));
+        let cluster_id = state.cluster();
+        let member = own_member(config, &state).map(|member| member.id);
         // The replica's parts need a journal, but never use this one, because their tasks do not run.
         let journal: Arc<dyn Journal> = Arc::new(MemoryJournal::new(record.name.clone()));
         // The store of a killed adapter lacks entries that its clients have seen. Status shows that as the tail.
@@ -195,7 +196,8 @@ impl Replica {
     ) -> (Replica, Proposals) {
         let Process { config, env, metrics, memory, .. } = process;
         let ReplayedReplica { journal, description, applier, cluster_id, store_space, tail, .. } = replayed;
-        let (view, apply_status) = (applier.view.clone(), applier.apply_status.clone());
+        let view = applier.view.clone();
+        let apply_status = applier.apply_status.clone();
         let self_description = SelfDescription {
             name: config.name.clone(),
             identity,
@@ -206,12 +208,17 @@ impl Replica {
         let timeout = config.limits.request_timeout();
         let reports_ready = Arc::new(AtomicBool::new(false));
         let status_report = {
-            let (level, apply_status, ready) = (config.level, apply_status.clone(), reports_ready.clone());
-            let (view, clock) = (view.clone(), env.wall_clock.clone());
+            let level = config.level;
+            let apply_status = apply_status.clone();
+            let ready = reports_ready.clone();
+            let view = view.clone();
+            let clock = env.wall_clock.clone();
             let listens = !config.peers.listen.is_empty();
             move || {
                 let ApplyStatus { applied, hash, flushed, .. } = *apply_status.lock();
-                let (revision, time_ms, ready) = (view.revision(), clock.now_ms(), ready.load(Ordering::Acquire));
+                let revision = view.revision();
+                let time_ms = clock.now_ms();
+                let ready = ready.load(Ordering::Acquire);
                 StatusReport { applied, hash, revision, time_ms, flushed, level, ready, listens }
             }
         };
@@ -353,8 +360,10 @@ impl Background {
         let applying = self.applying.spawn(replayed.applier.run(replayed.entries, stop.clone()));
         self.tasks.spawn(async move { applying.await.context("apply ended unexpectedly")? });
         {
-            let (reads, journal) = (replica.reads.clone(), self.journal.clone());
-            let (metrics, stop) = (metrics.clone(), stop.clone());
+            let reads = replica.reads.clone();
+            let journal = self.journal.clone();
+            let metrics = metrics.clone();
+            let stop = stop.clone();
             self.tasks.spawn(reads.run(journal, metrics, stop));
         }
         let stop = stop.clone();

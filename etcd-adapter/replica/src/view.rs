@@ -539,7 +539,9 @@ impl View {
         if part_len(found) == found.len() {
             return Ok(read_part(&self.0.store, found)?);
         }
-        let (mut kvs, mut left, mut parts) = (Vec::with_capacity(found.len()), found, FuturesOrdered::new());
+        let mut kvs = Vec::with_capacity(found.len());
+        let mut left = found;
+        let mut parts = FuturesOrdered::new();
         loop {
             while parts.len() < self.0.read_threads && !left.is_empty() {
                 let part;
@@ -558,7 +560,8 @@ impl View {
     /// read. But each of them keeps its permit until it ends, so the permits limit that memory, too.
     async fn fetch_part(&self, part: &[Found]) -> Result<Vec<mvccpb::KeyValue>, StoreError> {
         if let Ok(permit) = self.0.fetchers.clone().try_acquire_owned() {
-            let (store, part) = (self.0.store.clone(), part.to_vec());
+            let store = self.0.store.clone();
+            let part = part.to_vec();
             let read = Drive::Threads.run(move || {
                 let _permit = permit;
                 read_part(&store, &part)
@@ -681,10 +684,12 @@ mod tests {
     async fn a_long_read_is_the_same_with_and_without_free_threads() {
         const KEYS: i64 = 5 * FETCH_ROWS as i64 + 1;
         let row = |n: i64| {
-            let (at, key) = (At::start_of(n + 2), format!("k{:05}", n * 97 % KEYS));
+            let at = At::start_of(n + 2);
+            let key = format!("k{:05}", n * 97 % KEYS);
             Row { at, key: key.as_bytes().into(), value: key.into(), create: at.main, version: 1, lease: 0 }
         };
-        let (mut rows, auth) = ((0..KEYS).map(row).collect::<Vec<_>>(), State::new(1).auth().clone());
+        let mut rows = (0..KEYS).map(row).collect::<Vec<_>>();
+        let auth = State::new(1).auth().clone();
         let imported = Imported { revision: KEYS + 1, compact_revision: -1, leases: vec![], alarms: vec![], auth };
         let mut restore = Restore::import(imported);
         rows.iter().for_each(|row| restore.row(row).unwrap());

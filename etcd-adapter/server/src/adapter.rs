@@ -123,7 +123,8 @@ impl Adapter {
         if !config.ignored.is_empty() {
             tracing::warn!("these settings have no effect on an adapter: {}", config.ignored.join(", "));
         }
-        let (closing, stop) = (CancellationToken::new(), CancellationToken::new());
+        let closing = CancellationToken::new();
+        let stop = CancellationToken::new();
         let mut tasks = Tasks::new(stop.clone());
         let threads = Arc::new(Threads::start(config.serving_threads, GRACE, &env.liveness)?);
         warn_of_peers(&config);
@@ -424,7 +425,8 @@ async fn begin(
     let (record, (replica, mut background)) = loop {
         let Found { journal, description, cluster } =
             wait_for_journal(&finder, refused.take(), process, health, listeners).await?;
-        let (record, tried) = (Record::of(&description), description.clone());
+        let record = Record::of(&description);
+        let tried = description.clone();
         let wrapped = env.wrap_journal.as_ref().map_or_else(|| journal.clone(), |wrap| wrap(journal.clone()));
         let nodes = cluster.map(|cluster| Arc::new(Nodes::new(cluster, journal.clone(), config)));
         let started = tokio::select! {
@@ -460,7 +462,8 @@ async fn begin(
         refused = Some((tried, why));
     };
     health.progress.enter(Step::Finding);
-    let (replacement, stop) = (finder.replacement(replica.clone(), record, health.progress.clone()), stop.clone());
+    let replacement = finder.replacement(replica.clone(), record, health.progress.clone());
+    let stop = stop.clone();
     background.tasks.spawn(async move { stop.run_until_cancelled(replacement).await.map_or(Ok(()), Err) });
     let shared = Arc::new(Shared::new(replica.clone(), config, env, memory.clone(), health.metrics.clone()));
     background.tasks.until_stop(capacity::watch(shared.clone()));
@@ -489,7 +492,9 @@ async fn wait_for_journal(
 ) -> anyhow::Result<Found> {
     let Process { config, env, progress, .. } = process;
     let began = Instant::now();
-    let (mut offline, mut is_opened, mut logged) = (None::<Offline>, false, String::new());
+    let mut offline = None::<Offline>;
+    let mut is_opened = false;
+    let mut logged = String::new();
     loop {
         let step = match (finder.find(config, env).await?, &refused) {
             (Ok(found), Some((tried, why))) if offers_nothing_new(&found.description, tried) => {

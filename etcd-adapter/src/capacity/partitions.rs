@@ -161,19 +161,22 @@ async fn show(connection: &Connection) -> anyhow::Result<()> {
     sleep(SAMPLED).await;
     let now = sample(&client, &connection.endpoints).await?;
     let seconds = began.elapsed().as_secs_f64();
-    let (earlier, later) = (counts(&before), counts(&now));
+    let earlier = counts(&before);
+    let later = counts(&now);
     let Capacity { origin, tier, partitions, leases, .. } = now.first().context("no endpoint is given")?;
     if !partitions.is_empty() {
         let heads = format!("{:>10} {:>10} {:>5} {:>10}", "BYTES", "QUOTA", "USED", "KEYS");
         println!("{heads} {:>10} {:>10}  PARTITION", "WRITES/S", "REFUSED/S");
         for PartitionUsage { name, quota, is_essential, is_full_of_history, bytes, keys, .. } in partitions {
-            let (to, from) = (later[name.as_str()], earlier.get(name.as_str()).copied().unwrap_or_default());
+            let to = later[name.as_str()];
+            let from = earlier.get(name.as_str()).copied().unwrap_or_default();
             let [writes, refused] = [0, 1].map(|at| to[at].saturating_sub(from[at]) as f64 / seconds);
             let used = quota.map_or("-".into(), |quota| format!("{} %", bytes * 100 / quota.max(1)));
             let essential = if *is_essential { " (essential)" } else { "" };
             let full = if quota.is_some_and(|quota| *bytes >= quota) { " FULL" } else { "" };
             let full = if *is_full_of_history { " FULL of history" } else { full };
-            let (bytes, quota) = (size(*bytes), quota.map_or("no limit".into(), size));
+            let bytes = size(*bytes);
+            let quota = quota.map_or("no limit".into(), size);
             let rates = format!("{writes:>10.1} {refused:>10.1}");
             println!("{bytes:>10} {quota:>10} {used:>5} {keys:>10} {rates}  {name}{essential}{full}");
         }

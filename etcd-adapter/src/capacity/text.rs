@@ -23,7 +23,8 @@ pub fn with_tier(text: &str, tier: Option<&Tier>) -> String {
 
 /// Replaces the lines of a partition with `new`, or removes them. A new partition goes to the end.
 pub fn with_partition(text: &str, name: &str, mut new: Option<&str>) -> String {
-    let (mut lines, mut is_inside) = (Vec::new(), false);
+    let mut lines = Vec::new();
+    let mut is_inside = false;
     for line in text.lines() {
         let first = line.split_whitespace().next().filter(|word| !word.starts_with('#') && *word != "tier");
         if let Some(other) = first.filter(|word| !word.starts_with('/')) {

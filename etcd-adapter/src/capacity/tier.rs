@@ -107,7 +107,8 @@ async fn set(tier: &'static Tier, skip: &[String], connection: &Connection) -> a
     let given = join_all(connection.endpoints.iter().map(|address| client.capacity(address))).await;
     let given: Vec<_> = given.into_iter().flatten().collect();
     let answers = join_all(members.iter().map(|member| ask(&client, cluster, member, &given))).await;
-    let (mut refusals, mut is_any_asked) = (Vec::new(), false);
+    let mut refusals = Vec::new();
+    let mut is_any_asked = false;
     for (Member { name, .. }, answer) in members.into_iter().zip(answers) {
         match answer {
             Ok(adapter) => {

@@ -61,7 +61,8 @@ fn names_and_margins(is_node: bool) -> [(&'static str, f64); 4] {
 
 /// The measures of one process in one window. `lag` converts a position to the seconds by which it is behind.
 fn measures(before: Sample, after: Sample, lag: impl Fn(f64) -> f64) -> Option<[f64; 4]> {
-    let (probe, count) = (before.probe.and(after.probe)?, after.work_count - before.work_count);
+    let probe = before.probe.and(after.probe)?;
+    let count = after.work_count - before.work_count;
     (after.load - before.load >= LOAD_MIN && count > 0.0).then(|| {
         let work = (after.work_time - before.work_time) / count;
         [work * 1e3, lag(after.position) * 1e3, after.memory / f64::from(1 << 20), probe * 1e3]
@@ -92,17 +93,20 @@ impl Round {
 pub fn judge(rounds: &[Round], old: Option<Sample>) -> (Verdict, Vec<String>) {
     let windows: Vec<_> = rounds.windows(2).filter_map(|pair| window(&rounds[0], &pair[0], &pair[1])).collect();
     let is_node = rounds.iter().filter_map(|round| round.canary).any(|canary| canary.is_node);
-    let (mut table, mut highest) = (Vec::new(), (0, ""));
+    let mut table = Vec::new();
+    let mut highest = (0, "");
     for (i, (name, margin)) in names_and_margins(is_node).into_iter().enumerate().filter(|_| !windows.is_empty()) {
         let high = windows.iter().filter(|(canary, worst)| canary[i] > worst[i] * FACTOR + margin).count();
-        let (canary, worst) = (median(windows.iter().map(|it| it.0[i])), median(windows.iter().map(|it| it.1[i])));
+        let canary = median(windows.iter().map(|it| it.0[i]));
+        let worst = median(windows.iter().map(|it| it.1[i]));
         let all = windows.len();
         table.push(format!(
             "{name}: canary {canary:.3}, worst baseline {worst:.3}, too high in {high} of {all} windows"
         ));
         highest = highest.max((high, name));
     }
-    let ((high, name), missing) = (highest, WINDOWS.saturating_sub(windows.len()));
+    let (high, name) = highest;
+    let missing = WINDOWS.saturating_sub(windows.len());
     let verdict = if let Some(why) = fault(rounds, old) {
         Verdict::Worse(why)
     } else if high >= WORSE_WINDOWS {
@@ -136,11 +140,13 @@ fn fault(rounds: &[Round], old: Option<Sample>) -> Option<String> {
     if canary.windows(2).any(is_restart) {
         return Some("the canary restarted".to_owned());
     }
-    let (mut disagrees, mut failed) = (canary.iter().any(|sample| sample.disagrees), 0);
+    let mut disagrees = canary.iter().any(|sample| sample.disagrees);
+    let mut failed = 0;
     let has_failed =
         |(from, to): &(Sample, Sample)| to.probe.is_none() || to.refuses || to.failed_calls > from.failed_calls;
     for pair in rounds.windows(2) {
-        let (baselines, own) = (pair[0].baselines_until(&pair[1]), pair[0].canary.zip(pair[1].canary));
+        let baselines = pair[0].baselines_until(&pair[1]);
+        let own = pair[0].canary.zip(pair[1].canary);
         // The baselines count too, because a canary that rebuilds its store forgets its disagreements.
         disagrees |= baselines.iter().chain(&own).any(|(from, to)| to.disagreements > from.disagreements);
         // If all baselines fail as well, the cause is not the canary.
@@ -186,7 +192,8 @@ mod tests {
         let round = |number: usize| {
             let at = number as f64;
             let sample = |started| {
-                let (count, probe) = (100.0 * at, Some(0.001));
+                let count = 100.0 * at;
+                let probe = Some(0.001);
                 let idle = Sample { started, cpu: at, memory: 1e9, probe, ..Sample::default() };
                 Some(Sample { position: count, work_time: count / 1e3, work_count: count, load: count, ..idle })
             };

@@ -63,7 +63,8 @@ pub async fn run(Args { canary, baseline, length, client, before, check, access 
     // An address without a scheme means plain HTTP, because the certificates are usually meant for the client port.
     let url =
         |url: &String| if url.contains("://") { url.trim_end_matches('/').into() } else { format!("http://{url}") };
-    let (certificates, addresses) = (&access.certificates, [&canary].into_iter().chain(&baseline).map(url));
+    let certificates = &access.certificates;
+    let addresses = [&canary].into_iter().chain(&baseline).map(url);
     let addresses: Vec<String> = addresses.collect();
     let invalid = |error: anyhow::Error| LoadError::Invalid(vec![format!("{error:#}")]);
     for address in addresses.iter().chain(&client) {
@@ -79,7 +80,9 @@ pub async fn run(Args { canary, baseline, length, client, before, check, access 
     let read =
         |file: PathBuf| std::fs::read_to_string(&file).with_context(|| format!("cannot read {}", file.display()));
     let old = before.map(read).transpose().map_err(invalid)?.and_then(|page| Sample::read(&page));
-    let (began, mut rounds, mut problems) = (Instant::now(), Vec::new(), vec![None; addresses.len()]);
+    let began = Instant::now();
+    let mut rounds = Vec::new();
+    let mut problems = vec![None; addresses.len()];
     let (verdict, table) = loop {
         let at = began.elapsed().as_secs_f64();
         // Finish all probes first, because writing and reading the metrics would add to their times.

@@ -39,7 +39,8 @@ impl<'a> Requests<'a> {
     }
 
     async fn round(&self) -> anyhow::Result<()> {
-        let (channel, key) = (self.access.channel(&self.url)?, || self.key.clone());
+        let channel = self.access.channel(&self.url)?;
+        let key = || self.key.clone();
         let token = self.access.log_in(channel.clone()).await.context("login")?;
         let value = Bytes::from(rand::random::<u64>().to_le_bytes().repeat(VALUE_BYTES / 8));
         let mut kv = KvClient::new(channel.clone());

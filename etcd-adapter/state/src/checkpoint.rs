@@ -238,7 +238,9 @@ pub struct Decoder {
 
 impl Decoder {
     pub fn new() -> io::Result<Decoder> {
-        let (stream, rest, last) = (Decompressor::new()?, Vec::new(), At::default());
+        let stream = Decompressor::new()?;
+        let rest = Vec::new();
+        let last = At::default();
         Ok(Decoder { stream, rest, last, records: 0, rows: 0, bytes: 0, ended: false })
     }
 
@@ -305,7 +307,8 @@ impl Decoder {
         let item = match kind {
             END => None,
             RECORD => {
-                let (key, value) = (reader.slice()?, reader.slice()?);
+                let key = reader.slice()?;
+                let value = reader.slice()?;
                 self.records += 1;
                 Some(Item::Record(MetaKey::from_bytes(key)?, Bytes::copy_from_slice(value)))
             }
@@ -371,7 +374,8 @@ mod tests {
 
     fn read(pieces: &[Bytes]) -> Result<(Vec<Item>, Option<Manifest>), Unreadable> {
         let mut decoder = Decoder::new()?;
-        let (mut items, mut manifest) = (Vec::new(), None);
+        let mut items = Vec::new();
+        let mut manifest = None;
         for piece in pieces {
             manifest = decoder.piece::<Unreadable>(piece, &mut |item| {
                 items.push(item);
@@ -440,8 +444,8 @@ mod tests {
     fn a_missing_piece_is_noticed() {
         let noise = noise(3 * PIECE_BYTES);
         let row = |main| {
-            let (key, value) =
-                (Key::from(&b"k"[..]), noise.slice((main as usize - 1) * PIECE_BYTES..).slice(..PIECE_BYTES));
+            let key = Key::from(&b"k"[..]);
+            let value = noise.slice((main as usize - 1) * PIECE_BYTES..).slice(..PIECE_BYTES);
             Item::Row(Row { at: At::start_of(main), key, value, create: 1, version: 1, lease: 0 })
         };
         let pieces = write(&[row(1), row(2), row(3)], Manifest::default());
@@ -457,17 +461,21 @@ mod tests {
     /// If this test fails, the change needs a new format, which is written only from a new feature level on.
     #[test]
     fn a_checkpoint_of_level_1_keeps_its_bytes() {
-        let (at, key) = (At { main: 5, sub: 1 }, Key::from(&b"k"[..]));
+        let at = At { main: 5, sub: 1 };
+        let key = Key::from(&b"k"[..]);
         let row = Row { at, key, value: "v".into(), create: 3, version: 2, lease: 4 };
         let at = At { main: 7, sub: 0 };
         let deletion = Row { at, value: Bytes::new(), create: 0, version: 0, lease: 0, ..row.clone() };
         let items = [Item::Record(MetaKey::Scalars, "r".into()), Item::Row(row), Item::Row(deletion)];
-        let (position, state_hash, content_hash) = (Position(9), 10, 11);
+        let position = Position(9);
+        let state_hash = 10;
+        let content_hash = 11;
         let manifest = Manifest { position, checksum: 8, revision: 7, compact_revision: -1, ..Manifest::default() };
         let pieces = write(&items, Manifest { state_hash, content_hash, ..manifest });
         let stream: [&[u8]; 4] = [b"\x01\x01s\x01r", b"\x02\x05\x01\x01k\x06\x02\x08\x01v", b"\x03\x02\0\x01k", b"\0"];
         assert_eq!((pieces[0][0], zstd::decode_all(&pieces[0][1..]).unwrap()), (1, stream.concat()));
-        let (state_hash, content_hash) = (state_hash.to_be_bytes(), content_hash.to_be_bytes());
+        let state_hash = state_hash.to_be_bytes();
+        let content_hash = content_hash.to_be_bytes();
         let manifest: [&[u8]; 4] = [&[2, 1, 9, 8, 14, 1], &state_hash, &content_hash, &[1, 2, 21]];
         assert_eq!(pieces[1..], [Bytes::from(manifest.concat())]);
     }

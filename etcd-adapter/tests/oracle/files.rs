@@ -35,14 +35,16 @@ pub async fn start_etcd(member: &Member) -> Channel {
 
 /// Saves a snapshot of this server in its directory, and returns the file's path.
 pub fn save(server: &Server) -> String {
-    let (etcdctl, file) = (peer("etcdctl").unwrap(), server.home().join("saved.db").display().to_string());
+    let etcdctl = peer("etcdctl").unwrap();
+    let file = server.home().join("saved.db").display().to_string();
     run(&etcdctl, &["--endpoints", &server.client_url(), "--dial-timeout=60s", "snapshot", "save", &file]);
     file
 }
 
 /// Makes a member's data directory from a snapshot, with the `etcdutl` of the member's release.
 pub fn restore(file: &str, member: &Member, flags: &[&str]) {
-    let (data, url) = (member.data_dir().display().to_string(), member.peer_url());
+    let data = member.data_dir().display().to_string();
+    let url = member.peer_url();
     let cluster = format!("--initial-cluster={}={url}", member.name());
     let args = ["snapshot", "restore", file, "--data-dir", &data, "--name", member.name(), &cluster];
     run(&member.bin().join("etcdutl"), &[&args[..], &["--initial-advertise-peer-urls", &url], flags].concat());
@@ -100,7 +102,8 @@ async fn add_users(channel: &Channel) {
     let perm = Some(Permission { key: "/k/".into(), range_end: "/k0".into(), ..Default::default() });
     auth.role_grant_permission(AuthRoleGrantPermissionRequest { name: reader(), perm }).await.unwrap();
     for (user, role) in [("root", "root".to_owned()), ("alice", reader())] {
-        let (name, password) = (user.to_owned(), "secret".to_owned());
+        let name = user.to_owned();
+        let password = "secret".to_owned();
         auth.user_add(AuthUserAddRequest { name, password, ..Default::default() }).await.unwrap();
         auth.user_grant_role(AuthUserGrantRoleRequest { user: user.to_owned(), role }).await.unwrap();
     }
@@ -161,7 +164,8 @@ pub async fn content(channel: &Channel) -> (Vec<KeyValue>, Vec<String>, Vec<Perm
 /// Saves a snapshot, restores it with `etcdutl`, and starts an etcd on it. `version` is the storage version that the
 /// snapshot must have.
 async fn restored(stock: &Stock, from: &Server, latest: i64, version: &str) -> (Deployment, Channel) {
-    let (saved, etcd) = (save(from), prepare_etcd(stock).await);
+    let saved = save(from);
+    let etcd = prepare_etcd(stock).await;
     // `snapshot status` also checks the order and the references of all pages in the database file.
     let status = run(&stock.etcdutl, &["snapshot", "status", &saved, "-w", "json"]);
     let status: serde_json::Value = serde_json::from_str(&status).unwrap();
@@ -239,7 +243,9 @@ impl Content {
     /// Applies the entries that are in etcd's log but not yet in the database. Returns the number of commands applied.
     fn follow<R: Read>(&mut self, tail: &mut Tail<R>) -> usize {
         let name = "importer".to_owned();
-        let (peer_urls, client_urls, replaces) = (Vec::new(), Vec::new(), Position::NONE);
+        let peer_urls = Vec::new();
+        let client_urls = Vec::new();
+        let replaces = Position::NONE;
         let hello = Hello { name, peer_urls, client_urls, nonce: 1, replaces, level: command::LEVEL, node: None };
         let producer = self.state.applied();
         apply(&mut self.state, producer, &EntryBody::hello(hello), &self.rows).unwrap();

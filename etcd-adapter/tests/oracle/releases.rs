@@ -31,7 +31,8 @@ async fn start_adapter(deployment: &mut Deployment, journal: &str) -> (Adapter, 
 /// Asserts that two servers have the same keys, users and leases, and the same hash at every revision. The hash at the
 /// compact revision is compared only if both report it; see [`hashes_and_leases`].
 async fn assert_same(what: &str, one: &Channel, other: &Channel) {
-    let (mut first, mut second) = (hashes_and_leases(one).await, hashes_and_leases(other).await);
+    let mut first = hashes_and_leases(one).await;
+    let mut second = hashes_and_leases(other).await;
     let from = *first.0.keys().next().max(second.0.keys().next()).unwrap();
     (first.0, second.0) = (first.0.split_off(&from), second.0.split_off(&from));
     assert_eq!(first, second, "{what}");
@@ -40,7 +41,9 @@ async fn assert_same(what: &str, one: &Channel, other: &Channel) {
 
 async fn moves_in_and_back(version: &str) {
     let Some(stock) = programs(version) else { return };
-    let (mut deployment, source, back) = (one_node().await, prepare_etcd(&stock).await, prepare_etcd(&stock).await);
+    let mut deployment = one_node().await;
+    let source = prepare_etcd(&stock).await;
+    let back = prepare_etcd(&stock).await;
     let source_channel = start_etcd(&source[0]).await;
     let latest = write_all(&source_channel).await;
     let saved = save(&source[0]);

@@ -27,7 +27,8 @@ pub fn completions(program: &str) -> Command {
 pub fn print_completions(program: impl FnOnce() -> Command, matches: &ArgMatches) -> bool {
     let shell = matches.subcommand_matches(COMPLETIONS).and_then(|matches| matches.get_one::<Shell>("shell"));
     let Some(&shell) = shell else { return false };
-    let (mut program, mut script) = (program(), Vec::new());
+    let mut program = program();
+    let mut script = Vec::new();
     let name = program.get_name().to_owned();
     clap_complete::generate(shell, &mut program, name, &mut script);
     // Ignore errors, because a reader such as `head` may close the pipe early.
@@ -64,7 +65,10 @@ pub fn help_faults(program: &Command) -> Vec<String> {
 /// Splits a line of shell into its calls, and each call into its words. Knows single quotes, pipes, redirections and
 /// comments.
 fn calls(line: &str) -> Vec<Vec<String>> {
-    let (mut calls, mut call, mut word, mut is_quoted) = (Vec::new(), Vec::new(), String::new(), false);
+    let mut calls = Vec::new();
+    let mut call = Vec::new();
+    let mut word = String::new();
+    let mut is_quoted = false;
     for c in line.chars().chain(['#']) {
         match c {
             '\'' => is_quoted = !is_quoted,

@@ -48,7 +48,8 @@ mod tests {
 
     /// Checks once a second through phases of a common level and a length. Returns the second at which level 2 is due.
     fn due_at(phases: &[(Option<u32>, u64)]) -> Option<u64> {
-        let (mut support, began) = (Support::default(), Instant::now());
+        let mut support = Support::default();
+        let began = Instant::now();
         let checks = phases.iter().flat_map(|(common, seconds)| (0..*seconds).map(move |_| *common));
         let mut is_due = |common, second| support.check(common, began + Duration::from_secs(second), WAIT) == Some(2);
         checks.zip(0..).find(|(common, second)| is_due(*common, *second)).map(|(_, second)| second)
@@ -71,7 +72,8 @@ mod tests {
 
     #[test]
     fn a_pause_of_the_process_does_not_count() {
-        let (mut support, began) = (Support::default(), Instant::now());
+        let mut support = Support::default();
+        let began = Instant::now();
         support.check(Some(2), began, WAIT);
         assert_eq!(support.check(Some(2), began + 2 * WAIT, WAIT), None);
     }

@@ -41,7 +41,8 @@ struct Fields {
 
 impl Fields {
     fn add(&mut self, field: &Field, value: impl Into<serde_json::Value>) {
-        let (name, value) = (serde_json::Value::from(field.name()), value.into());
+        let name = serde_json::Value::from(field.name());
+        let value = value.into();
         // Writing to a string does not fail.
         let _ = write!(self.others, ",{name}:{value}");
     }

@@ -168,7 +168,8 @@ impl Process {
         let number_after = |text: &str, start: &str| {
             text.lines().find_map(|line| line.strip_prefix(start)?.split_whitespace().next()?.parse::<u64>().ok())
         };
-        let (stat, status) = (read("/proc/self/stat")?, read("/proc/self/status")?);
+        let stat = read("/proc/self/stat")?;
+        let status = read("/proc/self/status")?;
         // The second field is the command's name in parentheses, and may contain blanks. So split only the text after
         // its closing parenthesis. That drops two fields, so field N of proc_pid_stat(5) is at index N - 3.
         let (_, fields) = stat.rsplit_once(") ")?;

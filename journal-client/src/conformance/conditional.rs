@@ -11,7 +11,8 @@ use crate::journal::{Appender, Entry, Journal};
 
 pub async fn one_of_many_appenders_at_a_position_wins(journal: Arc<dyn Journal>) {
     let start = start_of(&journal).await;
-    let (mut at, mut winners) = (start, Vec::new());
+    let mut at = start;
+    let mut winners = Vec::new();
     for _ in 0..10 {
         let outcomes = join_all((0..8).map(|_| append_at(&journal, at))).await;
         let (won, lost): (Vec<_>, Vec<_>) = outcomes.into_iter().partition(Result::is_ok);

@@ -211,7 +211,8 @@ impl Admin {
 
     /// Replaces both limits of a journal's retention. The nodes soon delete the entries beyond a lower limit, for good.
     pub async fn set_retention(&self, name: &JournalName, retention: Retention) -> Result<JournalInfo, Error> {
-        let (name, retention) = (name.as_str(), Some(retention));
+        let name = name.as_str();
+        let retention = Some(retention);
         let reply = self.ask_catalogue(Repeat::IfNothingHappened, |mut catalogue| async move {
             catalogue.set_retention(wire::SetRetentionRequest { name: name.to_owned(), retention }).await
         });
@@ -240,7 +241,9 @@ impl Admin {
         id: JournalId,
         checkpoint: Registered,
     ) -> Result<(), Error> {
-        let (journal_id, checkpoint_id, checkpoint) = (journal.0, id.0, Some(checkpoint.to_wire()));
+        let journal_id = journal.0;
+        let checkpoint_id = id.0;
+        let checkpoint = Some(checkpoint.to_wire());
         let request = wire::FinishCheckpointRequest { journal_id, checkpoint_id, checkpoint };
         self.ask_catalogue(Repeat::Always, |mut catalogue| {
             let request = request.clone();

@@ -180,7 +180,8 @@ impl CheckTail {
     }
 
     async fn ask_leader(&self) -> Result<wire::CheckTailReply, Failure> {
-        let (mark, term) = (self.leader.marks.last(), self.leader.newest_term());
+        let mark = self.leader.marks.last();
+        let term = self.leader.newest_term();
         let request = wire::CheckTailRequest { journal_id: self.leader.id.0, follower_may_answer: false, mark };
         let (address, reply) =
             self.leader.ask_once(&|mut client| async move { client.check_tail(request).await }).await?;

@@ -76,7 +76,8 @@ impl NewFilling {
         };
         let replaces = holder.into_iter().flat_map(|it| std::iter::once(&it.lineage).chain(&it.replaces));
         let replaces = replaces.filter(|it| Some(**it) != lineage).take(Lineage::REPLACED_MAX);
-        let (first, parent) = (self.first, self.parent);
+        let first = self.first;
+        let parent = self.parent;
         wire::BeginFillingRequest {
             journal: Some(NewJournal { first, parent, ..NewJournal::new(self.name.clone(), self.policy) }.to_wire()),
             holder: holder.map_or(0, |it| it.id.0),
@@ -97,7 +98,8 @@ impl Admin {
 
     /// Like [`Admin::begin_filling`], but the readers of these `others` will follow the new journal, too.
     pub async fn begin_filling_for(&self, new: NewFilling, others: &[Lineage]) -> Result<Filling, Error> {
-        let (cluster, journals) = (self.cluster(), self.list().await?);
+        let cluster = self.cluster();
+        let journals = self.list().await?;
         let holder = holder(&journals, &new.name);
         let closes = match holder {
             Some(holder) if new.kind == FillingKind::Replacement => {

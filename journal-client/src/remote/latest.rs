@@ -38,7 +38,8 @@ impl Cluster {
         name: &JournalName,
         own: Option<&JournalIdentity>,
     ) -> Result<(RemoteJournal, Description), Error> {
-        let (addresses, asking) = (self.nodes.addresses(), self.nodes.fresh());
+        let addresses = self.nodes.addresses();
+        let asking = self.nodes.fresh();
         let answers = join_all(addresses.iter().map(|address| self.describe_at(&asking, address, name))).await;
         let unless_foreign = |description: Description| match cluster_id {
             Some(id) if id != description.cluster_id => Err(Error::Unavailable("it is in another cluster".into())),
@@ -55,7 +56,8 @@ impl Cluster {
 
     async fn describe_at(&self, nodes: &Nodes, address: &str, name: &JournalName) -> Result<Description, Error> {
         let request = wire::DescribeRequest { which: Some(Which::Name(name.as_str().to_owned())) };
-        let (mut client, timeout) = (nodes.writing(address)?, self.settings.attempt_timeout);
+        let mut client = nodes.writing(address)?;
+        let timeout = self.settings.attempt_timeout;
         match tokio::time::timeout(timeout, client.describe(request)).await {
             Ok(Ok(reply)) => description(reply.into_inner()),
             Ok(Err(status)) => Err(error_of_status(&status)),
@@ -109,8 +111,11 @@ mod tests {
             generation,
             ..base.clone()
         };
-        let (own, older, later) = (journal("own", 1, 10), journal("older", 1, 5), journal("later", 1, 20));
-        let (created, copy) = (journal("created", 2, 0), journal("copy", 3, 99));
+        let own = journal("own", 1, 10);
+        let older = journal("older", 1, 5);
+        let later = journal("later", 1, 20);
+        let created = journal("created", 2, 0);
+        let copy = journal("copy", 3, 99);
         let standing_in = Description { replaces: vec![Lineage(1)], ..journal("standing in", 4, 30) };
         let closed = Description { closed: true, ..own.clone() };
         let identity = own.identity();
@@ -125,7 +130,8 @@ mod tests {
     #[test]
     fn only_a_majority_can_say_that_there_is_no_journal() {
         let absent = Error::Refused(Refusal::new(Reason::NoSuchJournal, "none"));
-        let (address, silent) = ("a:1".to_owned(), Error::Unavailable("down".into()));
+        let address = "a:1".to_owned();
+        let silent = Error::Unavailable("down".into());
         assert_eq!(failure(&[(&address, &absent), (&address, &silent), (&address, &absent)], 2), absent);
         assert!(matches!(failure(&[(&address, &absent), (&address, &silent)], 2), Error::Unavailable(_)));
     }

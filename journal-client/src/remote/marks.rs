@@ -77,7 +77,8 @@ mod tests {
 
     #[test]
     fn a_tail_and_a_run_of_two_histories_answer_no_read() {
-        let (run, tail) = (mark(1, 150, 7), mark(101, 120, 8));
+        let run = mark(1, 150, 7);
+        let tail = mark(101, 120, 8);
         let marks = Marks::default();
         assert!(marks.on_run(run) && !marks.on_tail(tail));
         let marks = Marks::default();

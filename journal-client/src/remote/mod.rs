@@ -168,7 +168,8 @@ impl Cluster {
     fn open(&self, id: JournalId, metrics_label: String) -> RemoteJournal {
         let settings = self.settings.clone();
         let metrics = Metrics::of(metrics_label);
-        let (attempt, leader) = (settings.attempt_timeout, settings.leader_timeout);
+        let attempt = settings.attempt_timeout;
+        let leader = settings.leader_timeout;
         let leader = Arc::new(Leader::new(self.nodes.clone(), id, metrics, attempt, leader));
         let bounds = Bounds { message: settings.message_bytes_max, unanswered: settings.unanswered_bytes_max };
         let near = near::Near::default();
@@ -288,7 +289,8 @@ fn is_being_replaced(reply: &wire::DescribeReply) -> bool {
 fn description(reply: wire::DescribeReply) -> Result<Description, Error> {
     let journal = journal_info(reply.journal)?;
     if reply.start > reply.tail {
-        let (start, tail) = (reply.start, reply.tail);
+        let start = reply.start;
+        let tail = reply.tail;
         return Err(Error::Protocol(format!("the journal's start {start} is above its tail {tail}")));
     }
     Ok(Description {

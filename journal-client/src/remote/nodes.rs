@@ -79,7 +79,9 @@ impl Nodes {
 
     /// The same configuration without connections, and without anything that was learned from the nodes.
     pub fn fresh(&self) -> Nodes {
-        let (connector, options, configured) = (self.connector.clone(), self.options.clone(), self.configured.clone());
+        let connector = self.connector.clone();
+        let options = self.options.clone();
+        let configured = self.configured.clone();
         Nodes { connector, options, configured, state: Mutex::default() }
     }
 

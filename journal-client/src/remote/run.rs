@@ -24,7 +24,9 @@ impl From<Run> for wire::TailRun {
             wire::TailEntry { position: position.0, payload, crc, time_ms, writer: writer as u32 }
         };
         let entries = run.entries.into_iter().map(entry).collect();
-        let (from, to, watermark) = (run.from.0, run.to.0, run.watermark.0);
+        let from = run.from.0;
+        let to = run.to.0;
+        let watermark = run.watermark.0;
         wire::TailRun { from, to, entries, watermark, term: run.term, writers, mark: run.mark.map(Into::into) }
     }
 }
@@ -73,13 +75,15 @@ impl RunReader {
                 },
             };
             lowest = entry.position + 1;
-            let (position, time_ms) = (Position(entry.position), entry.time_ms);
+            let position = Position(entry.position);
+            let time_ms = entry.time_ms;
             entries.push(TailEntry { position, payload: entry.payload, crc, time_ms, writer });
         }
         self.next = Position(run.to);
         self.watermark = self.watermark.max(Position(run.watermark)).max(self.tail_lower_bound(&entries));
         self.term = self.term.max(run.term);
-        let (from, mark) = (Position(run.from), run.mark.map(Into::into));
+        let from = Position(run.from);
+        let mark = run.mark.map(Into::into);
         Ok(Run { from, to: self.next, entries, watermark: self.watermark, term: self.term, mark })
     }
 

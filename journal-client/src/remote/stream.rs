@@ -152,7 +152,8 @@ impl AppendStream {
                     // Even if the gRPC status carries a refusal, it does not show which entries the node had accepted.
                     // So the stream counts as lost, which makes the outcome of its unanswered entries unknown.
                     Err(status) => {
-                        let (address, why) = (&self.address, status.message());
+                        let address = &self.address;
+                        let why = status.message();
                         return End::Lost(format!("the append stream to {address} broke: {why}"));
                     }
                 },

@@ -167,7 +167,9 @@ impl Survey {
 
     fn lost_of(&self, members: &Members) -> Result<Vec<NamedNode>, String> {
         let sets = || members.voters.iter().map(|set| &set.node_ids);
-        let (mut gone, mut silent, mut others) = (Vec::new(), BTreeSet::new(), Vec::new());
+        let mut gone = Vec::new();
+        let mut silent = BTreeSet::new();
+        let mut others = Vec::new();
         for node in &members.nodes {
             let votes = sets().any(|set| set.contains(&node.node_id));
             match self.at(node) {
@@ -219,7 +221,8 @@ mod tests {
     }
 
     fn empty(node_id: u64) -> NodeStatus {
-        let (NamedNode { name, address, .. }, initial_cluster) = (named(node_id), [1, 2, 3].map(named).to_vec());
+        let NamedNode { name, address, .. } = named(node_id);
+        let initial_cluster = [1, 2, 3].map(named).to_vec();
         NodeStatus { node_id, name, address, initial_cluster, list_hash: 7, uptime_ms: 9000, ..Default::default() }
     }
 

@@ -341,7 +341,9 @@ impl Source {
                 Event::End(TailError::Gap { start: Position(run.from) })
             }
             Some(Kind::Run(run)) => {
-                let (before, term, mark) = (reader.clone(), run.term, run.mark);
+                let before = reader.clone();
+                let term = run.term;
+                let mark = run.mark;
                 match reader.take(run) {
                     Ok(run) if leader.marks.on_run(mark) => {
                         leader.saw_term(term);

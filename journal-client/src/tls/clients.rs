@@ -160,7 +160,8 @@ mod tests {
             let verifier = Verifier::new(&Clients { servers_only, ..Clients::of(ca.clone()) }, None).unwrap();
             verifier.verify_client_cert(certificate.der(), &[], UnixTime::now()).is_ok()
         };
-        let [client, server] = [ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
+        let client = ExtendedKeyUsagePurpose::ClientAuth;
+        let server = ExtendedKeyUsagePurpose::ServerAuth;
         assert!(admits(false, std::slice::from_ref(&client)));
         assert!(!admits(true, std::slice::from_ref(&client)));
         assert!(admits(true, &[client, server]) && admits(true, &[]));

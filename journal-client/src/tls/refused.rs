@@ -60,7 +60,8 @@ mod tests {
 
     #[test]
     fn an_address_is_logged_once_per_interval() {
-        let (mut recent, start) = (Recent::default(), Instant::now());
+        let mut recent = Recent::default();
+        let start = Instant::now();
         let address = |last: u8| Some(IpAddr::from([10, 0, 0, last]));
         assert_eq!(recent.admit(address(1), start), Some(0));
         assert_eq!((recent.admit(address(1), start), recent.admit(address(1), start)), (None, None));

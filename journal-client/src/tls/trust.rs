@@ -54,7 +54,9 @@ impl fmt::Debug for Trust {
 impl Trust {
     pub fn read(ca: &Path, revoked: Option<&Path>) -> Result<Trust, TlsError> {
         let unusable = |why: &dyn fmt::Display| TlsError::Authority { ca: ca.to_owned(), why: why.to_string() };
-        let (mut roots, mut stores, mut subjects) = (RootCertStore::empty(), Vec::new(), Vec::new());
+        let mut roots = RootCertStore::empty();
+        let mut stores = Vec::new();
+        let mut subjects = Vec::new();
         for der in read_certificates(ca)? {
             stores.push(store_of(&der).map_err(|why| unusable(&why))?);
             let parsed = parse(&der).ok_or_else(|| unusable(&"a certificate is malformed"))?;

@@ -142,7 +142,8 @@ async fn only_readers_that_prefer_the_leader_follow_it() {
     let world = World::new(3);
     fill(&world, 1).await;
     let journal = world.journal();
-    let (mut next, mut next_fixed) = (Position(2), Position(2));
+    let mut next = Position(2);
+    let mut next_fixed = Position(2);
     let mut tail = journal.tail(next).await.unwrap();
     let fixed = TailFrom::Node(world.address(2));
     let mut tail_fixed = journal.tail_at(next, fixed).await.unwrap();

@@ -39,7 +39,8 @@ async fn leadership_transfers_are_invisible_to_callers() {
     // Through this reader, the client may learn of a new term before the old leader's final message arrives on the
     // append streams. The appends must succeed in either order.
     let reader = tokio::spawn({
-        let (journal, done) = (journal.clone(), done.clone());
+        let journal = journal.clone();
+        let done = done.clone();
         async move {
             let mut tail = journal.tail(proto::Position(2)).await.unwrap();
             while !done.load(Ordering::SeqCst) {
@@ -51,7 +52,8 @@ async fn leadership_transfers_are_invisible_to_callers() {
         }
     });
     let callers = (0..32).map(|caller| {
-        let (journal, done) = (journal.clone(), done.clone());
+        let journal = journal.clone();
+        let done = done.clone();
         tokio::spawn(async move {
             let mut written = Vec::new();
             let mut longest = Duration::ZERO;
@@ -69,7 +71,8 @@ async fn leadership_transfers_are_invisible_to_callers() {
     });
     let callers: Vec<_> = callers.collect();
     let own = tokio::spawn({
-        let (journal, done) = (journal.clone(), done.clone());
+        let journal = journal.clone();
+        let done = done.clone();
         async move {
             let appender = journal.appender().await.unwrap();
             let mut tickets = Vec::new();
@@ -85,7 +88,8 @@ async fn leadership_transfers_are_invisible_to_callers() {
     });
     for round in 0..10 {
         tokio::time::sleep(Duration::from_millis(40)).await;
-        let (from, to) = (round % 3, (round + 1) % 3);
+        let from = round % 3;
+        let to = (round + 1) % 3;
         world.on_append(from, [OnAppend::Move { commit: round, to }]);
         world.until(|world| world.with_log(|log| log.leader == Some(to))).await;
     }
@@ -147,7 +151,8 @@ async fn a_transfer_with_megabytes_in_flight_keeps_the_order() {
     let journal = world.journal();
     for round in 0..6 {
         let appender = journal.appender().await.unwrap();
-        let (from, to) = (round % 3, (round + 1) % 3);
+        let from = round % 3;
+        let to = (round + 1) % 3;
         // The node reads slowly, so that most of the bytes are still in flight when leadership moves.
         world.on_append(from, [OnAppend::Delay(Duration::from_millis(10))]);
         world.on_append(from, [OnAppend::Move { commit: 1, to }]);

@@ -494,7 +494,8 @@ mod tests {
         }
         // The log has five segments, whose headers and other frames take some kilobytes each.
         for (position, entries) in [(0, 50), (1, 49), (25, 25), (49, 1), (50, 0), (99, 0)] {
-            let (bytes, expected) = (log.bytes_above(position), entries * ENTRY_BYTES);
+            let bytes = log.bytes_above(position);
+            let expected = entries * ENTRY_BYTES;
             assert!(bytes + 30_000 > expected && bytes < expected + 80_000, "{bytes} above {position}");
         }
         assert_eq!(log.bytes_above(50), 0, "nothing is above the last entry");

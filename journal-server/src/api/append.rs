@@ -229,7 +229,8 @@ mod tests {
     #[tokio::test]
     async fn a_message_that_waits_for_the_node_stays_charged_to_its_client() {
         let (shared, group) = test_group::open().await;
-        let (client, charges) = (one_client(), Charges::default());
+        let client = one_client();
+        let charges = Charges::default();
         charges.add(client.try_charge(1000).unwrap());
         let payload = Bytes::from_static(b"x");
         let entry = wire::Entry { crc: crc32fast::hash(&payload), payload, urgent: false, origin: None };

@@ -226,7 +226,8 @@ impl ClusterService {
     /// has a recent report. A quarantined node counts as silent, because it helps to commit no entry.
     async fn check_quorum_without(&self, context: &ServiceContext, node: u64) -> Result<(), Refusal> {
         let groups = &context.groups;
-        let (own, peers) = (groups.shared().node(), &groups.shared().peers);
+        let own = groups.shared().node();
+        let peers = &groups.shared().peers;
         let ask = async |id: u64, address: String| {
             let report = control_request::Kind::Health(self.node.health_report(groups));
             peers.get(id, &address).control(report, SILENCE).await.ok().map(|_| id)
@@ -322,7 +323,8 @@ fn describe(change: &crate::state::PendingChange) -> String {
 }
 
 fn group_status(group: &Arc<Group>) -> wire::GroupStatus {
-    let (progress, status) = (group.progress(), group.status());
+    let progress = group.progress();
+    let status = group.status();
     let log = group.replica().log();
     let voters: BTreeSet<u64> = status.configs.iter().flatten().copied().collect();
     let acknowledged = group.replica().acknowledged();

@@ -63,7 +63,8 @@ enum Logs {
 
 impl Directory {
     pub fn running(groups: Arc<Groups>) -> Directory {
-        let (catalogue, cluster) = (groups.with_catalogue(Catalogue::clone), ClusterId(groups.shared().cluster()));
+        let catalogue = groups.with_catalogue(Catalogue::clone);
+        let cluster = ClusterId(groups.shared().cluster());
         Directory { catalogue, cluster, logs: Logs::Running(groups) }
     }
 
@@ -149,13 +150,15 @@ impl Directory {
             Logs::Running(groups) => groups.get(id)?.mark_at(committed.saturating_sub(1)),
             Logs::Stopped { .. } => terms::mark_in_stopped(&log, committed.saturating_sub(1)),
         };
-        let (description, mark) = (Some(description), mark.map(Into::into));
+        let description = Some(description);
+        let mark = mark.map(Into::into);
         Ok(wire::DescribeRetiredReply { description, committed, others: Vec::new(), mark })
     }
 
     pub fn read(&mut self, id: u64, from: u64) -> Result<wire::TailReply, Status> {
         let log = self.log(id).map_err(unreadable)?;
-        let (start, end) = (log.first_position().max(1), end_of(&log));
+        let start = log.first_position().max(1);
+        let end = end_of(&log);
         if from < start {
             return Ok(wire::TailReply { kind: Some(tail_reply::Kind::Gap(wire::Gap { start })) });
         }

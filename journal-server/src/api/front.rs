@@ -97,8 +97,10 @@ impl Front {
             match accepted {
                 Ok(accepted) => {
                     metrics::journal_connections_total.series([]).increment(1);
-                    let (front, watcher) = (self.clone(), graceful.watcher());
-                    let (close_connections, probes) = (close_connections.clone(), probes.clone());
+                    let front = self.clone();
+                    let watcher = graceful.watcher();
+                    let close_connections = close_connections.clone();
+                    let probes = probes.clone();
                     let served = fatal::contained(async move {
                         let address = accepted.address;
                         let served = front.serve(accepted, watcher);
@@ -121,7 +123,8 @@ impl Front {
     }
 
     async fn serve(self, Accepted { io, address, has_tls }: Accepted, watcher: Watcher) {
-        let (address, has_tls) = (address.ip(), has_tls || self.tls.is_some());
+        let address = address.ip();
+        let has_tls = has_tls || self.tls.is_some();
         let (io, caller) = match &self.tls {
             None => (io, Caller::Anonymous),
             Some(tls) => {
@@ -149,13 +152,16 @@ impl Front {
             Ok(Ok(bytes)) if !bytes.is_empty() => {}
             _ => return,
         }
-        let (client, window_bytes) = (admitted.client.clone(), admitted.window_bytes);
+        let client = admitted.client.clone();
+        let window_bytes = admitted.window_bytes;
         let executor = Executor { client: client.clone(), is_peer_connection: Arc::default() };
         let is_peer_connection = executor.is_peer_connection.clone();
         let service = hyper::service::service_fn(move |request: http::Request<Incoming>| {
             let is_peer_call = is_peer && request.uri().path().starts_with(PEER_PATH);
             is_peer_connection.fetch_or(is_peer_call, Ordering::Relaxed);
-            let (front, caller, client) = (self.clone(), caller.clone(), client.clone());
+            let front = self.clone();
+            let caller = caller.clone();
+            let client = client.clone();
             async move { Ok::<_, Infallible>(front.answer(request, caller, client, is_peer_call, has_tls).await) }
         });
         let mut builder = auto::Builder::new(executor.clone());
@@ -392,7 +398,8 @@ mod tests {
     #[tokio::test]
     async fn silent_handshakes_make_room_for_a_new_one() {
         let dir = tempfile::tempdir().unwrap();
-        let (cert, key) = (dir.path().join("cert"), dir.path().join("key"));
+        let cert = dir.path().join("cert");
+        let key = dir.path().join("key");
         let signer = rcgen::KeyPair::generate().unwrap();
         let certificate = rcgen::CertificateParams::new(vec!["node".to_owned()]).unwrap().self_signed(&signer).unwrap();
         std::fs::write(&cert, certificate.pem()).unwrap();
@@ -431,7 +438,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_request_is_read_only_as_its_clients_budget_allows() {
-        let (client, charges) = (one_client(), Charges::default());
+        let client = one_client();
+        let charges = Charges::default();
         let request = || BudgetedBody {
             body: Full::new(Bytes::from_static(b"message")),
             client: client.clone(),
@@ -455,7 +463,8 @@ mod tests {
 
     #[tokio::test]
     async fn an_answer_is_charged_until_its_bytes_are_sent() {
-        let (client, charges) = (one_client(), Charges::default());
+        let client = one_client();
+        let charges = Charges::default();
         charges.add(client.try_charge(usize::MAX).unwrap());
         let mut answer = ChargedAnswer { body: Full::new(Bytes::from_static(b"message")), charges };
         let unsent = answer.frame().await.unwrap().unwrap().into_data().unwrap();

@@ -43,7 +43,8 @@ impl journal_server::Journal for JournalService {
             group.find_mark(mark.into(), false).await?;
         }
         let charges = extensions.get::<Charges>().cloned().unwrap_or_default();
-        let (writer, may_copy) = (caller(&extensions).writer(), self.0.open()?.may_copy(caller(&extensions), id));
+        let writer = caller(&extensions).writer();
+        let may_copy = self.0.open()?.may_copy(caller(&extensions), id);
         let replies = append::serve(&group, permission, writer, may_copy, charges, first, requests)?;
         Ok(Response::new(replies.boxed()))
     }
@@ -143,7 +144,8 @@ fn why_not_trimmable(record: &JournalRecord) -> Option<&'static str> {
 }
 
 fn describe(context: &ServiceContext, group: &Arc<Group>) -> wire::DescribeReply {
-    let (progress, status) = (group.progress(), group.status());
+    let progress = group.progress();
+    let status = group.status();
     let record = context.groups.with_catalogue(|catalogue| catalogue.journals.get(&group.id()).cloned());
     let address =
         |(node, member): (u64, crate::state::Member)| wire::NodeAddress { node_id: node, address: member.address };
@@ -279,7 +281,8 @@ mod tests {
     async fn runs_of_a_tail_are_charged_to_its_client() {
         let (_shared, group) = test_group::open().await;
         test_group::append(&group, vec![7; 1000].into()).await;
-        let (client, mut cursor) = (one_client(), group.tail(1));
+        let client = one_client();
+        let mut cursor = group.tail(1);
         let (run, charge) = charged(&mut cursor, Some(&client), LogEntry::weight).await.unwrap();
         assert_eq!(run.entries.len(), 1);
         assert!(client.try_charge(usize::MAX).is_none());
@@ -297,7 +300,8 @@ mod tests {
     async fn a_run_that_grows_while_it_waits_sends_only_what_is_charged() {
         let (_shared, group) = test_group::open().await;
         test_group::append(&group, vec![7; 1000].into()).await;
-        let (client, mut cursor) = (one_client(), group.tail(1));
+        let client = one_client();
+        let mut cursor = group.tail(1);
         let small = cursor.next().await.unwrap();
         cursor.go_back(small.from);
         let all = client.try_charge(usize::MAX).unwrap();
@@ -317,7 +321,8 @@ mod tests {
     async fn a_run_stays_charged_while_the_next_one_is_awaited() {
         let (_shared, group) = test_group::open().await;
         test_group::append(&group, vec![7; 1000].into()).await;
-        let (client, charges) = (one_client(), Charges::default());
+        let client = one_client();
+        let charges = Charges::default();
         let (_context, context) = watch::channel(None);
         let (_removed, removed) = watch::channel(false);
         let reading = Reading {

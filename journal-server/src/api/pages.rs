@@ -137,7 +137,8 @@ mod tests {
     fn pages() -> Pages {
         let connector = Arc::new(TcpConnector::new(None, false).unwrap());
         let cluster = Cluster::new(["127.0.0.1:1"], connector, Settings::default()).unwrap();
-        let (health, metrics) = (Health::default(), crate::process::metrics::handle());
+        let health = Health::default();
+        let metrics = crate::process::metrics::handle();
         Pages { health, metrics, live_view: LiveView::new(cluster.admin()), gate: None, rules: Rules::open(None) }
     }
 
@@ -152,7 +153,8 @@ mod tests {
     #[tokio::test]
     async fn a_page_lists_healthy_parts_only_when_verbose() {
         let pages = pages();
-        let (disk, group) = (pages.health.check("disk"), pages.health.check("group kubernetes"));
+        let disk = pages.health.check("disk");
+        let group = pages.health.check("group kubernetes");
         assert_eq!(get(&pages, "/readyz", "*/*").await, (StatusCode::OK, "ok\n".into()));
 
         group.not_ready(Trouble::NO_LEADER, "kubernetes, for 3 s");

@@ -84,9 +84,11 @@ impl peer_server::Peer for PeerService {
         request: Request<Streaming<wire::ControlRequest>>,
     ) -> Result<Response<Self::ControlStream>, Status> {
         let (from, context) = self.admit(request.metadata(), request.extensions())?;
-        let (service, stream) = (self.clone(), ControlStream(context));
+        let service = self.clone();
+        let stream = ControlStream(context);
         let answer = move |request: wire::ControlRequest| {
-            let (service, context) = (service.clone(), stream.context());
+            let service = service.clone();
+            let context = stream.context();
             async move {
                 let kind = match request.kind {
                     Some(kind) => service.control_one(&context, from, kind).await,

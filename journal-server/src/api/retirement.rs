@@ -78,7 +78,8 @@ impl retirement_server::Retirement for RetirementService {
         request: Request<wire::DescribeRetiredRequest>,
     ) -> Result<Response<wire::DescribeRetiredReply>, Status> {
         let (_, extensions, wire::DescribeRetiredRequest { directory, name }) = request.into_parts();
-        let (rules, caller) = (self.rules.clone(), caller(&extensions).clone());
+        let rules = self.rules.clone();
+        let caller = caller(&extensions).clone();
         rules.decide(&caller, Action::Read, &name).map_err(denied)?;
         let describe = move |open: &mut Directory| {
             open.describe(&name, |other| rules.decide(&caller, Action::Read, other).is_ok())
@@ -91,7 +92,8 @@ impl retirement_server::Retirement for RetirementService {
         request: Request<wire::ReadRetiredRequest>,
     ) -> Result<Response<wire::TailReply>, Status> {
         let (_, extensions, wire::ReadRetiredRequest { directory, journal_id, from }) = request.into_parts();
-        let (rules, caller) = (self.rules.clone(), caller(&extensions).clone());
+        let rules = self.rules.clone();
+        let caller = caller(&extensions).clone();
         // Backpressure: the answer counts against the client's memory budget until it is sent.
         let charges = Charges::default();
         if let Some(client) = extensions.get::<Arc<Client>>().cloned() {
@@ -139,7 +141,8 @@ impl RetiredLogs {
     }
 
     async fn list(&self) -> std::io::Result<()> {
-        let (fs, dir) = (self.env.fs.clone(), self.data_dir.clone());
+        let fs = self.env.fs.clone();
+        let dir = self.data_dir.clone();
         let listed = self.env.blocking(move || retired::list(&*fs, &dir)).await?;
         *self.listed.lock() = listed;
         Ok(())
@@ -157,7 +160,8 @@ impl RetiredLogs {
         }
         let path = if is_own { self.data_dir.clone() } else { retired::path(&self.data_dir, &name) };
         // This process holds the lock on its own directory already.
-        let (fs, locks) = (self.env.fs.clone(), self.env.drive == Drive::Threads && !is_own);
+        let fs = self.env.fs.clone();
+        let locks = self.env.drive == Drive::Threads && !is_own;
         let mut open = self.open.clone().lock_owned().await;
         let work = move || {
             let (directory, used) = match open.entry(name) {

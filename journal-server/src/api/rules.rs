@@ -94,7 +94,8 @@ impl Rules {
         if self.table.load().permits(caller, action, journal) {
             Ok(())
         } else {
-            let (source, hint) = (self.source(), hint(journal));
+            let source = self.source();
+            let hint = hint(journal);
             Err(AccessDenied(format!(
                 "`{caller}` may not {action} journal `{journal}`: no rule in {source} permits it{hint}"
             )))
@@ -116,7 +117,8 @@ impl Rules {
         if Action::ALL.into_iter().any(|action| table.permits(caller, action, journal)) {
             Ok(())
         } else {
-            let (source, hint) = (self.source(), hint(journal));
+            let source = self.source();
+            let hint = hint(journal);
             Err(AccessDenied(format!(
                 "`{caller}` may do nothing with journal `{journal}`: no rule in {source} permits it{hint}"
             )))

@@ -107,8 +107,10 @@ impl v1alpha::ServerReflection for Reflection {
 /// Each answer is charged to the client's budget until it is sent, because it is far longer than its question.
 fn reflect(request: Questions) -> Response<Answers> {
     let (_, extensions, questions) = request.into_parts();
-    let (client, received) = (extensions.get::<Arc<Client>>().cloned(), extensions.get::<Charges>().cloned());
-    let (unsent, over_budget) = (Charges::default(), "this client has too many unread answers");
+    let client = extensions.get::<Arc<Client>>().cloned();
+    let received = extensions.get::<Charges>().cloned();
+    let unsent = Charges::default();
+    let over_budget = "this client has too many unread answers";
     let charges = unsent.clone();
     let answers = questions.map(move |question| {
         drop(received.as_ref().map(Charges::take));
@@ -140,7 +142,8 @@ fn answer(question: ServerReflectionRequest) -> ServerReflectionResponse {
         None => None,
     };
     let absent = || {
-        let (error_code, error_message) = (Code::NotFound.into(), "no such file, symbol or extension".into());
+        let error_code = Code::NotFound.into();
+        let error_message = "no such file, symbol or extension".into();
         MessageResponse::ErrorResponse(reflection::ErrorResponse { error_code, error_message })
     };
     ServerReflectionResponse {
@@ -159,7 +162,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_node_that_cannot_vote_is_unready_but_serves() {
         let health = Health::default();
-        let (check, request) = (health.check("vote"), Request::new(HealthCheckRequest::default()));
+        let check = health.check("vote");
+        let request = Request::new(HealthCheckRequest::default());
         let mut changes = health_server::Health::watch(&health, request).await.unwrap().into_inner();
         assert_eq!(changes.next().await.unwrap().unwrap().status(), ServingStatus::Serving);
         assert!(futures::poll!(changes.next()).is_pending());

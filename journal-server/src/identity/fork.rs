@@ -25,7 +25,8 @@ impl Identity {
 
     /// Records a fork for the next start.
     pub async fn record_fork(&self, fork: Fork) -> io::Result<()> {
-        let (fs, dir) = (self.0.env.fs.clone(), self.0.dir.clone());
+        let fs = self.0.env.fs.clone();
+        let dir = self.0.dir.clone();
         let store = move || {
             let fresh = dir.join(FILE).with_extension("new");
             // An earlier attempt may have left this file. Any other error also fails the next step.

@@ -390,7 +390,8 @@ mod tests {
         fn act(&mut self, act: &Act) {
             match *act {
                 Act::Probe(from, to, lost) => {
-                    let (from, to) = (self.name(from), self.name(to));
+                    let from = self.name(from);
+                    let to = self.name(to);
                     if from != to {
                         self.probe(&from, &to, lost);
                     }

@@ -44,7 +44,8 @@ impl Handshake {
     /// Checks the metadata of a request to `identity`'s node, and returns the calling node.
     pub fn check(metadata: &MetadataMap, identity: &Identity) -> Result<NodeId, Refusal> {
         let cluster: ClusterId = read(metadata, CLUSTER)?;
-        let (from, to): (NodeId, NodeId) = (read(metadata, FROM)?, read(metadata, TO)?);
+        let from: NodeId = read(metadata, FROM)?;
+        let to: NodeId = read(metadata, TO)?;
         let here = identity.node_id();
         let level: u32 = read(metadata, LEVEL)?;
         if level < LEVEL_MIN {

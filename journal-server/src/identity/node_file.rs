@@ -173,7 +173,9 @@ impl NodeFile {
         if header.array::<8>()? != MAGIC {
             return Err(NodeFileError::NotOurs);
         }
-        let (version, length, crc) = (header.u32()?, header.u32()?, header.u32()?);
+        let version = header.u32()?;
+        let length = header.u32()?;
+        let crc = header.u32()?;
         // Verify the checksum before the version, so that a damaged version field is not mistaken for a newer format.
         // This works for newer formats too, because they may change the body, but keep this header and checksum.
         let Some(body) = header.0.get(..length as usize) else {

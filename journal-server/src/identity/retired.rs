@@ -36,7 +36,8 @@ impl Identity {
     /// Once the write has begun, `end` is called even if the caller is cancelled.
     pub async fn retire(&self, end: impl FnOnce(io::Result<()>) + Send + 'static) {
         let writing = self.0.writing.clone().lock_owned().await;
-        let (fs, file) = (self.0.env.fs.clone(), self.file());
+        let fs = self.0.env.fs.clone();
+        let file = self.file();
         let Some(to) = path_for(&self.0.dir, &file) else { return };
         let store = move || {
             let _writing = writing;
@@ -84,7 +85,8 @@ pub fn list(fs: &dyn Fs, dir: &Path) -> io::Result<Vec<wire::RetiredDirectory>> 
     let describe = |path: PathBuf| {
         let name = path.file_name()?.to_str()?.to_owned();
         let (cluster, node) = name.split_once('-')?;
-        let (cluster_id, node_id) = (cluster.parse::<ClusterId>().ok()?.to_string(), node.parse::<NodeId>().ok()?.0);
+        let cluster_id = cluster.parse::<ClusterId>().ok()?.to_string();
+        let node_id = node.parse::<NodeId>().ok()?.0;
         let members = match NodeFile::load(fs, &path.join("node")) {
             Ok(file) => members(&file),
             // Step 1 was interrupted, and the node has kept its data.
@@ -130,7 +132,8 @@ mod tests {
 
     /// Starts a node of cluster 7 with one log.
     async fn join(disk: &FaultDisk) -> Identity {
-        let (identity, fs) = (start(disk).unwrap(), disk.mount());
+        let identity = start(disk).unwrap();
+        let fs = disk.mount();
         let cluster = Cluster { id: ClusterId(7), origin: Origin::Joined, list_hash: 0, members: Vec::new() };
         identity.change(|file| file.cluster = Some(cluster)).await.unwrap();
         let group = identity.group_dir(JournalId::SYSTEM);
@@ -145,13 +148,18 @@ mod tests {
     /// its power.
     #[tokio::test]
     async fn a_crash_at_any_step_leaves_the_old_node_or_a_new_one() {
-        let (mut kept, mut retired) = (0, 0);
+        let mut kept = 0;
+        let mut retired = 0;
         for case in 0..8 * 13 * 16 {
-            let (first, second, ends) = (case % 8, case / 8 % 13, case / (8 * 13));
-            let (disk, mut rng) = (FaultDisk::new(case), StdRng::seed_from_u64(case));
+            let first = case % 8;
+            let second = case / 8 % 13;
+            let ends = case / (8 * 13);
+            let disk = FaultDisk::new(case);
+            let mut rng = StdRng::seed_from_u64(case);
             let mut end = |is_power_cut: bool| if is_power_cut { disk.crash(&mut rng) } else { disk.kill() };
             let identity = join(&disk).await;
-            let (old, (confirm, confirmed)) = (identity.file(), std::sync::mpsc::channel());
+            let old = identity.file();
+            let (confirm, confirmed) = std::sync::mpsc::channel();
             disk.stop_after(first);
             identity.retire(move |stored| confirm.send(stored.is_ok()).unwrap()).await;
             let confirmed = confirmed.recv().unwrap();
@@ -162,7 +170,8 @@ mod tests {
             assert!(started.is_ok() || second < 12, "the cases must cover all of step 2");
             end(ends % 4 < 2);
 
-            let (new, fs) = (start(&disk).unwrap().file(), disk.mount());
+            let new = start(&disk).unwrap().file();
+            let fs = disk.mount();
             let to = path_for(Path::new(DIR), &old).unwrap();
             let has_log = |dir: &Path| fs.open(&dir.join(SEGMENT)).is_ok();
             let listed = list(&*fs, Path::new(DIR)).unwrap();
@@ -189,7 +198,8 @@ mod tests {
             disk.kill();
         }
         start(&disk).unwrap();
-        let (fs, dir) = (disk.mount(), Path::new(DIR));
+        let fs = disk.mount();
+        let dir = Path::new(DIR);
         let listed = list(&*fs, dir).unwrap();
         assert_eq!(listed.iter().filter(|it| fs.open(&path(dir, &it.name).join(SEGMENT)).is_ok()).count(), 2);
     }

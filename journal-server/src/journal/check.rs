@@ -46,7 +46,9 @@ pub(super) fn new<R: Clone + Send, F: Future<Output = Result<ConfirmedTail, Refu
 ) -> (Handle, impl Future<Output = ()> + Send) {
     let (calls, mut waiting) = mpsc::channel::<Answer>(QUEUE);
     let task = async move {
-        let (mut rounds, mut rounds_max, mut callers) = (FuturesUnordered::new(), 1, Vec::new());
+        let mut rounds = FuturesUnordered::new();
+        let mut rounds_max = 1;
+        let mut callers = Vec::new();
         loop {
             tokio::select! {
                 biased;
@@ -95,7 +97,8 @@ mod tests {
         let (handle, task) = new((), check, CancellationToken::new());
         tokio::spawn(task);
         handle.check_tail().await.unwrap();
-        let (first, handle) = (origin.elapsed().as_millis() as u64, &handle);
+        let first = origin.elapsed().as_millis() as u64;
+        let handle = &handle;
         let call = |arrival| async move {
             sleep(Duration::from_millis(arrival)).await;
             handle.check_tail().await.unwrap().tail - first

@@ -49,8 +49,10 @@ impl Group {
 
     /// Returns only once this node can propose no entry of `term` after the closing entry.
     async fn propose_closing(&self, term: u64) -> Result<u64, CommandError> {
-        let (mut progress, mut status) = (self.progress.watch(), self.replica.watch_status());
-        let (outcomes, body) = (Arc::new(AppendOutcomes::default()), state::encode_command(&Command::Close));
+        let mut progress = self.progress.watch();
+        let mut status = self.replica.watch_status();
+        let outcomes = Arc::new(AppendOutcomes::default());
+        let body = state::encode_command(&Command::Close);
         let entry = (outcomes.issue(0, Arc::new(())), Kind::Control, crc32fast::hash(&body), Stamp::default(), body);
         self.replica.propose(term, vec![entry], &outcomes).await;
         let unknown = || CommandError::Unknown("the leadership ended before the journal was closed".into());
@@ -103,7 +105,8 @@ mod tests {
     async fn no_entry_is_proposed_after_the_closing_entry() {
         let (_shared, group) = test_group::open().await;
         test_group::append(&group, "before".into()).await;
-        let (tail, mut stream) = (group.progress().tail, group.append(Arc::default()).unwrap());
+        let tail = group.progress().tail;
+        let mut stream = group.append(Arc::default()).unwrap();
         assert!(futures::poll!(Box::pin(group.end())).is_pending());
         let late = OfferedEntry { payload: "late".into(), crc: crc32fast::hash(b"late"), urgent: false, stamp: None };
         stream.offer(vec![late]).await;

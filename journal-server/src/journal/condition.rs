@@ -94,7 +94,8 @@ impl Condition {
     }
 
     async fn scan(&self, group: &Group) -> Result<(), Refusal> {
-        let (log, at) = (group.replica.log(), self.at);
+        let log = group.replica.log();
+        let at = self.at;
         let mut end = log.last().map_or(0, |last| last.position + 1);
         if at > end {
             // A later leader may have given the client this position. Only a majority can rule that out.
@@ -258,7 +259,8 @@ mod tests {
     #[tokio::test]
     async fn the_check_reads_a_bounded_number_of_positions() {
         let (_shared, group) = test_group::open().await;
-        let (term, at) = (group.status().term, group.progress().tail);
+        let term = group.status().term;
+        let at = group.progress().tail;
         let blank = |position| LogEntry::new(LogId::new(term, position), Kind::Blank, "");
         let end = at + SCAN_POSITIONS_MAX + SCAN_BYTES as u64 / 8;
         group.replica.log().append((at..end).map(blank).collect(), Box::new(drop));

@@ -31,7 +31,8 @@ impl Engine {
         writer: Writer,
         keeper: Keeper,
     ) -> std::io::Result<Engine> {
-        let (threads, drivers) = (Mutex::default(), TaskTracker::new());
+        let threads = Mutex::default();
+        let drivers = TaskTracker::new();
         let engine = Engine { env: shared.env.clone(), log, threads, drivers };
         match shared.env.drive {
             Drive::Threads => {

@@ -178,7 +178,8 @@ mod tests {
         let progress = ProgressTracker::new(1);
         progress.committed(LogId::new(3, 7));
         let decide = |frozen: Option<String>, transfer| decide(&status, frozen, &progress, timing, transfer);
-        let (frozen, moved) = (Some("it needs another level".to_owned()), refusal::moved(None));
+        let frozen = Some("it needs another level".to_owned());
+        let moved = refusal::moved(None);
         assert!(matches!(decide(None, None), Leadership::Not(_)), "an unapplied entry may close the journal");
         progress.applied(LogId::new(3, 7), &crate::state::GroupState::Journal(Default::default()));
         assert_eq!(decide(None, None), Leadership::Leading { term: 3 });

@@ -22,7 +22,8 @@ impl Group {
     /// Returns once the committed entries of this node are known to include the history of `mark`. A node that is
     /// behind the mark and does not lead refuses. With `may_wait`, it first waits a moment to catch up.
     pub async fn find_mark(&self, mark: Mark, may_wait: bool) -> Result<(), Refusal> {
-        let (mut changes, began) = (self.progress.watch(), Instant::now());
+        let mut changes = self.progress.watch();
+        let began = Instant::now();
         loop {
             let progress = *changes.borrow_and_update();
             let mut differs = None;
@@ -51,7 +52,8 @@ impl Group {
     /// Checks that a tail, which was confirmed after the client had sent `mark`, continues the history of that mark.
     /// Reads no disk, because every linearizable read waits for this.
     pub fn check_mark(&self, mark: Mark, confirmed: ConfirmedTail) -> Result<(), Refusal> {
-        let (terms, position) = (&self.progress.terms, mark.position.0);
+        let terms = &self.progress.terms;
+        let position = mark.position.0;
         // A follower's terms are the leader's only once the follower has the first entry of the leader's term.
         if terms.newest() != confirmed.term {
             return Err(refusal::not_leader(None));

@@ -111,7 +111,9 @@ impl Group {
             shared.identity.note_opened(JournalId(id)).await?;
             let engine = Engine::start(&shared, id, log, writer, keeper).await?;
             let stop = shared.stop.child_token();
-            let (genesis, voters, lost) = (genesis.clone(), voters.clone(), lost.clone());
+            let genesis = genesis.clone();
+            let voters = voters.clone();
+            let lost = lost.clone();
             match Group::run(&shared, id, genesis, voters, lost, &engine, stop.clone()).await {
                 Ok(running) => {
                     let label = options.metrics_label.map_or_else(|| id.to_string(), str::to_owned);
@@ -197,7 +199,8 @@ impl Group {
         shared.tasks.spawn(leadership_task);
         shared.tasks.spawn(check_task);
         shared.tasks.spawn(follower_check_task);
-        let (watched, admission) = (replica.clone(), shared.admission.clone());
+        let watched = replica.clone();
+        let admission = shared.admission.clone();
         let watch_leader = async move {
             let reluctance = || admission.reluctance();
             tokio::join!(biased; watched.elect_first_leader(reluctance), watched.watch_leader(reluctance));
@@ -337,7 +340,8 @@ impl Group {
         if let Leadership::Not(refusal) = self.leadership() {
             return Err(refusal.into());
         }
-        let (needed, level) = (command.level(), self.shared.level.load(Ordering::Relaxed));
+        let needed = command.level();
+        let level = self.shared.level.load(Ordering::Relaxed);
         if needed > level {
             // A member that does not know the command would stop applying entries.
             let message =
@@ -465,7 +469,8 @@ async fn open_log(
     // If a journal that was opened here before has no log, its disk was lost. Never replace the lost log with a new
     // one, because a voter with an empty log would have forgotten its votes and acknowledgements.
     let create = !shared.identity.file().groups.contains_key(&JournalId(id));
-    let (fs, options) = (shared.env.fs.clone(), Options { create, ..options.clone() });
+    let fs = shared.env.fs.clone();
+    let options = Options { create, ..options.clone() };
     let open = move || journal_log::open(fs, &dir, ids, options).map_err(std::io::Error::from);
     let mut opened = shared.offload().run(open).await?;
     loop {
@@ -525,7 +530,8 @@ async fn note_members(
     progress: Arc<ProgressTracker>,
     stop: CancellationToken,
 ) {
-    let (mut changes, mut progress_changes) = (replica.watch_status(), progress.watch());
+    let mut changes = replica.watch_status();
+    let mut progress_changes = progress.watch();
     let mut backoff = Backoff::RESTART;
     let mut pause = Duration::ZERO;
     loop {

@@ -86,7 +86,8 @@ impl TailCursor {
             let holds_from = self.group.replica.log().purged().map_or(1, |purged| purged.position + 1);
             if self.next == 0 {
                 self.next = progress.start;
-                let (watermark, term) = (progress.end(), progress.tail_term);
+                let watermark = progress.end();
+                let term = progress.tail_term;
                 return Ok(Run { from: self.next, to: self.next, entries: Vec::new(), watermark, term, mark: None });
             }
             if self.next < progress.start {
@@ -135,7 +136,8 @@ impl TailCursor {
 
     /// Reads the next run. The run covers no position if the closing entry is next.
     async fn read(&mut self, progress: Progress) -> std::io::Result<Run> {
-        let (from, max_bytes) = (self.next, self.group.shared.limits.tail_run_bytes);
+        let from = self.next;
+        let max_bytes = self.group.shared.limits.tail_run_bytes;
         let log = self.group.replica.log();
         let offload = self.group.shared.offload();
         // A run ends with its term, so that the marks of a stream cover every position.
@@ -167,7 +169,8 @@ mod tests {
     async fn a_delivered_entry_that_is_truncated_before_a_snapshot_is_no_data_loss() {
         let (_shared, group) = test_group::open().await;
         test_group::append(&group, "delivered".into()).await;
-        let (log, tail) = (group.replica().log(), group.progress().tail);
+        let log = group.replica().log();
+        let tail = group.progress().tail;
         log.truncate_after(log.log_id_at(tail - 2));
         assert_eq!(group.tail(tail - 1).next().await, Err(TailEnd::Behind { holds_from: tail }));
     }

@@ -77,7 +77,8 @@ pub async fn open() -> (Arc<Shared>, Arc<Group>) {
     let (shared, voters) = shared(mpsc::channel(1).0);
     let on_wait: repair::OnWait = Arc::new(|_| ());
     let opening = Opening { give_up: &shared.stop, on_wait: &on_wait };
-    let (options, genesis) = (shared.options.clone(), GroupState::Journal(Journal::default()));
+    let options = shared.options.clone();
+    let genesis = GroupState::Journal(Journal::default());
     let opened = Group::open(shared.clone(), 1, options, genesis, voters, mpsc::channel(1).0, opening);
     let group = opened.await.unwrap();
     group.watch_leadership().wait_for(|now| matches!(now, Leadership::Leading { .. })).await.unwrap();

@@ -97,7 +97,9 @@ impl Stops {
             self.count += 1;
             let pause = self.backoff.next_delay();
             self.due = Some(now + pause);
-            let (why, trouble, stops) = (why(), Trouble::JOURNAL_STOPPED, self.count);
+            let why = why();
+            let trouble = Trouble::JOURNAL_STOPPED;
+            let stops = self.count;
             tracing::warn!(%trouble, journal, stops, ?pause, "replica stopped, opening it again: {why}");
             let report = format!("{journal}: stopped {stops} times in a row: {why}");
             if stops < STOPS_UNTIL_NOT_LIVE {
@@ -239,7 +241,8 @@ impl Groups {
             0 => self.shared.env.rng.next_u64().max(1),
             lineage => lineage,
         };
-        let (name, voters) = (new.name.clone(), self.with_catalogue(Catalogue::founders));
+        let name = new.name.clone();
+        let voters = self.with_catalogue(Catalogue::founders);
         let create = command(JournalRecord { voters, lineage, ..new });
         let (id, created) = match self.system.command(&create).await? {
             Outcome::Journal { id, created } => (id, created),
@@ -381,7 +384,8 @@ impl Groups {
         let (report, reported) = watch::channel(false);
         self.openings.lock().insert(id, Attempt { give_up: give_up.clone(), reported });
         self.closed.write().insert(id, "it is being opened".to_owned());
-        let (groups, record) = (self.clone(), record.clone());
+        let groups = self.clone();
+        let record = record.clone();
         self.shared.tasks.spawn(async move {
             let group = groups.open(id, &record, &give_up, report).await;
             // Insert the group into `journals` before removing it from `openings`, because a concurrent reader must
@@ -411,7 +415,8 @@ impl Groups {
     ) -> Option<Arc<Group>> {
         let reported = Arc::new(reported);
         let on_wait: crate::journal::repair::OnWait = {
-            let (closed, reported) = (self.closed.clone(), reported.clone());
+            let closed = self.closed.clone();
+            let reported = reported.clone();
             Arc::new(move |why| {
                 closed.write().insert(id, why);
                 reported.send_replace(true);
@@ -421,7 +426,8 @@ impl Groups {
         loop {
             let genesis = GroupState::Journal(Journal { start: record.first, closed_at: None });
             let opening = Opening { give_up, on_wait: &on_wait };
-            let (voters, lost) = (record.voters.clone(), self.lost.clone());
+            let voters = record.voters.clone();
+            let lost = self.lost.clone();
             let options = log_options(&self.shared.options, record);
             match Group::open(self.shared.clone(), id, options, genesis, voters, lost, opening).await {
                 Ok(group) => {
@@ -456,7 +462,8 @@ impl Groups {
     async fn on_disk(&self) -> anyhow::Result<BTreeSet<u64>> {
         let identity = &self.shared.identity;
         let mut ids: BTreeSet<u64> = identity.file().groups.keys().map(|id| id.0).collect();
-        let (fs, dir) = (self.shared.env.fs.clone(), identity.groups_dir());
+        let fs = self.shared.env.fs.clone();
+        let dir = identity.groups_dir();
         for path in self.shared.offload().run(move || fs.list(&dir)).await? {
             let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
             ids.extend(name.parse::<u64>());
@@ -472,7 +479,8 @@ impl Groups {
     async fn remove(&self, id: u64) -> io::Result<()> {
         let identity = &self.shared.identity;
         identity.note_closed(JournalId(id)).await?;
-        let (fs, dir) = (self.shared.env.fs.clone(), identity.group_dir(JournalId(id)));
+        let fs = self.shared.env.fs.clone();
+        let dir = identity.group_dir(JournalId(id));
         let remove = move || {
             let paths = match fs.list(&dir) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -490,7 +498,8 @@ impl Groups {
     /// need not wait for an election timeout when this node stops or its disk is slow. Returns false if any transfer
     /// failed.
     pub async fn hand_over(&self, may_lead: impl Fn(u64) -> bool + Sync) -> bool {
-        let (may_lead, failed) = (&may_lead, &AtomicBool::new(false));
+        let may_lead = &may_lead;
+        let failed = &AtomicBool::new(false);
         let hand_over = async |group: Arc<Group>| {
             if group.transferable_term().is_some()
                 && let Err(refusal) = group.transfer(None, may_lead).await

@@ -153,7 +153,8 @@ mod tests {
 
     #[test]
     fn a_lost_node_is_logged_once_and_once_when_it_returns() {
-        let (mut changes, start) = (Changes::default(), Instant::now());
+        let mut changes = Changes::default();
+        let start = Instant::now();
         let mut observe = |after: Duration, answering: &[u64]| {
             changes.of_members(1, &status(1, None), |id| answering.contains(&id), start + after)
         };

@@ -123,7 +123,8 @@ mod tests {
 
     /// A node whose clock shows `own`, and which has just heard these clocks. `None` stands for a voter that is down.
     fn node(own: u64, others: &[Option<u64>]) -> (Clocks, Now) {
-        let (mut clocks, now) = (Clocks::default(), Now { at: Instant::now(), time_ms: own });
+        let mut clocks = Clocks::default();
+        let now = Now { at: Instant::now(), time_ms: own };
         clocks.set_voters((0..others.len() as u64).collect());
         for (node, time_ms) in (0..).zip(others) {
             time_ms.iter().for_each(|time_ms| clocks.on_answer(node, now, *time_ms));
@@ -143,7 +144,8 @@ mod tests {
             let others: Vec<_> = times[1..].iter().zip(down).map(|(time, down)| (!down).then_some(*time)).collect();
             let (clocks, now) = node(times[0], &others);
             let has_majority = 2 * (others.iter().flatten().count() + 1) > voters;
-            let (stamp, old_below) = (clocks.stamp(now), clocks.old_below(now, HOUR));
+            let stamp = clocks.stamp(now);
+            let old_below = clocks.old_below(now, HOUR);
             prop_assert_eq!((stamp.is_some(), old_below.is_some()), (has_majority, has_majority));
             prop_assert!(stamp.is_none_or(|stamp| stamp + TOLERANCE_MS >= RIGHT));
             prop_assert!(old_below.is_none_or(|below| below + TOLERANCE_MS + HOUR <= RIGHT));

@@ -47,10 +47,13 @@ pub fn advice_when_quarantined(kind: NodeKind) -> &'static str {
 
 /// Runs while the node's groups run.
 pub async fn watch(retirement: Arc<Retirement>, groups: Arc<Groups>, check: Check) {
-    let (peers, config) = (&groups.shared().peers, &retirement.config);
+    let peers = &groups.shared().peers;
+    let config = &retirement.config;
     let may_heal = !config.replace_after.is_zero() && config.kind == NodeKind::Separate;
     let hold = ELECTIONS * config.raft.election_max;
-    let (mut quarantined, mut outvoted, mut is_spared) = (Since::default(), Since::default(), Since::default());
+    let mut quarantined = Since::default();
+    let mut outvoted = Since::default();
+    let mut is_spared = Since::default();
     loop {
         sleep(INTERVAL).await;
         peers.forks().forget(|node| peers.quarantined().has_left(node));
@@ -122,11 +125,13 @@ impl Since {
 
 /// Exchanges histories with all members. Returns the answers by node id.
 async fn ask(groups: &Groups) -> Vec<(u64, Comparison)> {
-    let (peers, mut members) = (&groups.shared().peers, groups.system().status().nodes);
+    let peers = &groups.shared().peers;
+    let mut members = groups.system().status().nodes;
     members.remove(&groups.shared().node());
     let own = Comparison { histories: peers.forks().all(), you_are_quarantined: false };
     let answers = members.into_iter().map(|(node, member)| {
-        let (peer, request) = (peers.get(node, &member.address), control_request::Kind::Compare(own.clone()));
+        let peer = peers.get(node, &member.address);
+        let request = control_request::Kind::Compare(own.clone());
         async move {
             match peer.control(request, 2 * INTERVAL).await {
                 Ok(control_reply::Kind::Compare(answer)) => Some((node, answer)),

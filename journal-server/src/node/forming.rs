@@ -48,7 +48,8 @@ impl Forming {
             Start::Form(list) => Some(list.clone()),
             Start::Join | Start::Resume => None,
         };
-        let (name, address) = (name.to_owned(), address.to_owned());
+        let name = name.to_owned();
+        let address = address.to_owned();
         Forming(Arc::new(Inner { identity, name, kind, address, list, dial, rng }))
     }
 
@@ -100,7 +101,8 @@ impl Forming {
                 format!("it knows feature level {own}, and the cluster is at {}: upgrade it first", request.level);
             return Ok(wire::OfferReply { node_id: self.0.identity.node_id().0, accepted: false, why });
         }
-        let (name, list) = (&self.0.name, self.0.list.as_ref());
+        let name = &self.0.name;
+        let list = self.0.list.as_ref();
         let result = self.0.identity.change(|file| plan::take(file, name, list, &offer)).await;
         let node_id = self.0.identity.node_id().0;
         Ok(match result {

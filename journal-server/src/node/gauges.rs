@@ -80,7 +80,8 @@ impl OfGroup {
     }
 
     fn update(&mut self, group: &Group) {
-        let (progress, status) = (group.progress(), group.status());
+        let progress = group.progress();
+        let status = group.status();
         let leads = matches!(group.leadership(), Leadership::Leading { .. } | Leadership::Transferring(_));
         self.leads.set(f64::from(u8::from(leads)));
         self.disk_bytes.set(group.replica().log().disk_bytes() as f64);

@@ -67,7 +67,8 @@ mod tests {
 
     #[test]
     fn a_quarter_of_an_hour_is_kept_and_yields_the_growth_of_journals() {
-        let (mut history, start) = (History::default(), Instant::now());
+        let mut history = History::default();
+        let start = Instant::now();
         for second in 0..3600 {
             history.sample_if_due(start + Duration::from_secs(second), || Sample {
                 sync_p99_us: second,

@@ -36,7 +36,8 @@ mod tests {
     fn leadership_goes_only_to_a_voter_that_stays_fit() {
         // The seconds in which node 2 is asked to take over.
         let transfers = |is_fit: fn(u64) -> bool, leads: fn(u64) -> bool| {
-            let (mut last_resort, start) = (LastResort::default(), Instant::now());
+            let mut last_resort = LastResort::default();
+            let start = Instant::now();
             let gives_way = |second: &u64| {
                 let fit = is_fit(*second).then_some(2).into_iter().collect();
                 !last_resort.successors(&fit, leads(*second), start + Duration::from_secs(*second)).is_empty()

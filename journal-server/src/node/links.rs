@@ -62,7 +62,8 @@ mod tests {
     fn a_leader_gives_way_only_to_a_node_that_keeps_reaching_more() {
         // Node 1 gets answers only from node 3, which reaches these members in each second.
         let transfers = |reaches: fn(u64) -> &'static [u64]| {
-            let (mut links, start) = (Links::default(), Instant::now());
+            let mut links = Links::default();
+            let start = Instant::now();
             let gives_way = |second: &u64| {
                 let now = start + Duration::from_secs(*second);
                 links.on_answer(3, reaches(*second), now);

@@ -29,7 +29,8 @@ const EXCHANGE_INTERVAL_STARTING: Duration = Duration::from_millis(20);
 /// Exchanges health reports with the peers, adds up the disk space of the journals, decides readiness, and transfers
 /// leaderships away when the disk is slow or short of space, or a link is broken. Runs until the node stops.
 pub async fn run(node: Arc<Node>, groups: Arc<Groups>, disk: Disk, starting: Check, stop: CancellationToken) {
-    let (mut transfers, mut space_levels) = (disk.transfers(), disk.space_levels());
+    let mut transfers = disk.transfers();
+    let mut space_levels = disk.space_levels();
     let mut changes = Changes::default();
     let mut gauges = Gauges::default();
     let mut readiness = Readiness::new(&node.health, starting);
@@ -37,12 +38,15 @@ pub async fn run(node: Arc<Node>, groups: Arc<Groups>, disk: Disk, starting: Che
     let mut support = Support::default();
     let mut raising: Option<JoinHandle<()>> = None;
     loop {
-        let (own, mut status) = (groups.shared().node(), groups.system().status());
+        let own = groups.shared().node();
+        let mut status = groups.system().status();
         changes.log_changes(&status, &groups, |id| node.reachable(NodeId(id)));
         status.nodes.remove(&own);
         for (id, member) in &status.nodes {
             let peer = groups.shared().peers.get(*id, &member.address);
-            let (node, own_groups, id) = (node.clone(), groups.clone(), *id);
+            let node = node.clone();
+            let own_groups = groups.clone();
+            let id = *id;
             groups.shared().tasks.spawn(async move {
                 let health = control_request::Kind::Health(node.health_report(&own_groups));
                 let asked = Now::of(&own_groups.shared().env.wall_clock);

@@ -209,7 +209,8 @@ impl Node {
 
     pub fn on_report(&self, from: NodeId, health: NodeHealth) {
         self.checks.lock().on_report(from.0, &health, Instant::now());
-        let (space_level, disk) = (SpaceLevel::from_wire(health.space_level), DiskHealth::from_wire(health.disk));
+        let space_level = SpaceLevel::from_wire(health.space_level);
+        let disk = DiskHealth::from_wire(health.disk);
         let NodeHealth { level, checkpoints_held, leads_last, .. } = health;
         let report = DiskReport { at: Instant::now(), space_level, disk, level, checkpoints_held, leads_last };
         self.peer_disks.lock().on_report(from.0, report);
@@ -278,8 +279,10 @@ impl Node {
     async fn transfer_as_last_resort(&self, groups: &Groups) {
         let Some(last_resort) = &self.last_resort else { return };
         let successors = {
-            let (now, mut last_resort) = (Instant::now(), last_resort.lock());
-            let (as_good, disks) = (self.links.lock().as_good(groups.shared().node(), now), self.peer_disks.lock());
+            let now = Instant::now();
+            let mut last_resort = last_resort.lock();
+            let as_good = self.links.lock().as_good(groups.shared().node(), now);
+            let disks = self.peer_disks.lock();
             let mut fit = disks.willing();
             if fit.is_empty() && disks.has_other_voters() && !std::mem::replace(&mut last_resort.has_warned, true) {
                 tracing::warn!("every voter leads only as a last resort, so that setting has no effect");
@@ -312,7 +315,8 @@ impl Node {
 
     /// The status of this node, without its groups and the members of the cluster.
     pub fn status(&self) -> wire::StatusReply {
-        let (space, syncs) = (self.disk.space(), self.disk.sync_times());
+        let space = self.disk.space();
+        let syncs = self.disk.sync_times();
         wire::StatusReply {
             cluster_id: self.identity.cluster_id().map(|id| id.to_string()).unwrap_or_default(),
             node_id: self.identity.node_id().0,

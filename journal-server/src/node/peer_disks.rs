@@ -248,7 +248,8 @@ mod tests {
     #[test]
     fn a_quarantined_node_counts_as_silent() {
         const CHECKPOINT: u64 = 7;
-        let (fit, low) = (Some((SpaceLevel::Ok, DiskHealth::Ok)), Some((SpaceLevel::Low, DiskHealth::Ok)));
+        let fit = Some((SpaceLevel::Ok, DiskHealth::Ok));
+        let low = Some((SpaceLevel::Low, DiskHealth::Ok));
         let mut healthy = others([fit, fit]);
         healthy.reports.get_mut(&2).unwrap().checkpoints_held.push(CHECKPOINT);
         let mut one_low = others([low, fit]);
@@ -279,7 +280,9 @@ mod tests {
     #[test]
     fn a_trim_waits_until_a_majority_holds_the_checkpoint() {
         const CHECKPOINT: u64 = 7;
-        let (holds, lacks, silent) = (Some(true), Some(false), None);
+        let holds = Some(true);
+        let lacks = Some(false);
+        let silent = None;
         // Each row: what the other voters (nodes 2, 3, ...) report of the checkpoint, and the voters for which the trim
         // waits.
         let table = [
@@ -331,7 +334,8 @@ mod tests {
             for (node, space_level, checkpoints_held) in
                 [(2, SpaceLevel::Ok, checkpoints_held), (3, space_level, vec![])]
             {
-                let (at, disk) = (Instant::now(), DiskHealth::Ok);
+                let at = Instant::now();
+                let disk = DiskHealth::Ok;
                 others.on_report(
                     node,
                     DiskReport { at, space_level, disk, level: 1, checkpoints_held, leads_last: false },

@@ -180,7 +180,9 @@ mod tests {
             };
             missing_vote_in(own, &catalogue, &[(0, status(system)), (7, status(journal))].into()).is_none()
         };
-        let (old, new, with_spare): (&[u64], &[u64], &[u64]) = (&[1, 2, 3], &[11, 2, 3], &[4, 2, 3]);
+        let old: &[u64] = &[1, 2, 3];
+        let new: &[u64] = &[11, 2, 3];
+        let with_spare: &[u64] = &[4, 2, 3];
         assert!(is_ready(2, old, &[old], &[old]) && is_ready(4, old, &[old], &[old]));
         assert!(is_ready(2, new, &[old], &[old, new]), "the vote of another node does not count");
         assert!(!is_ready(11, old, &[old], &[old]));
@@ -197,7 +199,8 @@ mod tests {
     fn each_trouble_of_the_journals_is_reported_until_it_ends() {
         let health = Health::default();
         let mut readiness = Readiness::new(&health, health.check("groups"));
-        let (upgrade, leader) = (Trouble::UPGRADE_NEEDED, Trouble::NO_LEADER);
+        let upgrade = Trouble::UPGRADE_NEEDED;
+        let leader = Trouble::NO_LEADER;
         let mut report = |reasons: &[(Trouble, &str)]| {
             let reasons = reasons.iter().map(|(trouble, why)| (*trouble, (*why).to_owned()));
             readiness.update(&health, by_trouble(reasons), None);

@@ -52,7 +52,8 @@ pub async fn run(node: Arc<Node>, groups: Arc<Groups>) {
         let failed_before = std::mem::take(&mut failures);
         searches.retain(|id, (limits, due)| *limits == limits_of(&groups, *id) && Instant::now() < *due);
         for journal in groups.all() {
-            let (id, limits) = (journal.id(), limits_of(&groups, journal.id()));
+            let id = journal.id();
+            let limits = limits_of(&groups, journal.id());
             let leads = matches!(journal.leadership(), Leadership::Leading { .. });
             if !limits.has_limit() || !leads || journal.progress().closed_at.is_some() {
                 continue;
@@ -80,14 +81,16 @@ fn limits_of(groups: &Groups, id: u64) -> Retention {
 }
 
 async fn trim(node: &Node, groups: &Groups, journal: &Group, limits: Retention, by_age: bool) -> anyhow::Result<()> {
-    let (progress, log) = (journal.progress(), journal.replica().log());
+    let progress = journal.progress();
+    let log = journal.replica().log();
     let mut before = progress.start;
     if limits.bytes > 0 && log.bytes_above(before.saturating_sub(1)) > trimmed_at(limits.bytes) {
         // `bytes_above` errs on the low side, so at least the limit stays.
         let surplus = |rest: Range<u64>| (log.bytes_above(rest.start) >= limits.bytes).then_some(rest.start);
         before = bisect(before..progress.tail, |rest| std::future::ready(Ok(surplus(rest)))).await?;
     }
-    let (now, age_ms) = (Now::of(&groups.shared().env.wall_clock), limits.age_seconds.saturating_mul(1000));
+    let now = Now::of(&groups.shared().env.wall_clock);
+    let age_ms = limits.age_seconds.saturating_mul(1000);
     let old_below = node.clocks.lock().old_below(now, age_ms);
     let by_age = by_age && age_ms > 0;
     let searched = match old_below.filter(|_| by_age) {
@@ -114,7 +117,8 @@ async fn first_if_before(
     mut range: Range<u64>,
     time_ms: u64,
 ) -> anyhow::Result<Option<u64>> {
-    let (log, offload) = (journal.replica().log(), groups.shared().offload());
+    let log = journal.replica().log();
+    let offload = groups.shared().offload();
     while !range.is_empty() {
         let entries = read(log, offload, range.start, range.end, PROBE_BYTES).await?;
         range.start = entries.last().context("the log ends before its tail")?.id.position + 1;

@@ -67,7 +67,8 @@ impl Retirement {
         fatal_error: FatalError,
         groups: watch::Receiver<Option<Arc<Groups>>>,
     ) -> Arc<Retirement> {
-        let (leaders, stays) = (Mutex::default(), Once::new());
+        let leaders = Mutex::default();
+        let stays = Once::new();
         Arc::new(Retirement { config, identity, admin, fatal_error, groups, leaders, stays })
     }
 
@@ -184,7 +185,8 @@ impl Retirement {
     }
 
     pub(super) async fn retire(&self, why: &'static str) {
-        let (fatal_error, cluster) = (self.fatal_error.clone(), self.identity.cluster_id());
+        let fatal_error = self.fatal_error.clone();
+        let cluster = self.identity.cluster_id();
         tracing::warn!(cluster = cluster.map(|id| id.to_string()), why, "retiring from the cluster");
         let end = move |stored: std::io::Result<()>| match stored {
             Ok(()) => fatal_error.fail(ExitReason::Retired, format!("this node retires from its cluster: {why}")),
@@ -262,7 +264,8 @@ async fn add_spare(node: &Node, groups: &Groups, address: &str, name: &str) -> a
 
 /// The membership in force in this group, committed or not. `None` on a node that has received none yet.
 fn members(system: &Group) -> Option<wire::Members> {
-    let (status, log) = (system.status(), system.replica().log());
+    let status = system.status();
+    let log = system.replica().log();
     let at = status.members_at?;
     // For a trimmed membership, the term of the trim point keeps the order, because a newer one lies above that point.
     let term = log.log_id_at(at).or(log.purged()).map_or(0, |id| id.term);

@@ -165,7 +165,8 @@ mod tests {
     #[test]
     fn the_worst_check_decides_liveness_and_readiness() {
         let health = Health::default();
-        let (disk, group) = (health.check("disk"), health.check("group kubernetes"));
+        let disk = health.check("disk");
+        let group = health.check("group kubernetes");
         assert!(health.live() && health.ready() && health.troubles().is_empty());
 
         disk.degraded(Trouble::DISK_SLOW, "a sync takes 2 s");

@@ -72,7 +72,8 @@ mod tests {
 
     #[test]
     fn latencies_count_for_half_a_minute_to_a_minute() {
-        let (mut recent, start) = (RecentLatencies::default(), Instant::now());
+        let mut recent = RecentLatencies::default();
+        let start = Instant::now();
         let seconds = Duration::from_secs;
         assert_eq!(recent.get(start), Latencies::default());
         recent.record(start, Duration::from_micros(100));

@@ -131,13 +131,15 @@ impl peer_server::Peer for FakePeer {
         request: Request<Streaming<peer::AppendEntries>>,
     ) -> Result<Response<Self::ReplicateStream>, Status> {
         self.counts.replication_streams.fetch_add(1, Ordering::Relaxed);
-        let (counts, mut requests) = (self.counts.clone(), request.into_inner());
+        let counts = self.counts.clone();
+        let mut requests = request.into_inner();
         tokio::spawn(async move {
             while let Ok(Some(_)) = requests.message().await {
                 counts.append_requests.fetch_add(1, Ordering::Relaxed);
             }
         });
-        let (opening_permits, promised) = (self.opening_permits.clone(), self.promised.clone());
+        let opening_permits = self.opening_permits.clone();
+        let promised = self.promised.clone();
         let first = stream::once(async move {
             opening_permits.acquire().await.expect("it is never closed").forget();
             let peer::ConfirmReply { term, last } = promised.lock().unwrap_or_default();

@@ -15,7 +15,8 @@ use crate::refusal::{self, Refusal};
 impl Replica {
     /// The leader's half of the tail check of `follower`.
     pub fn tail_for(&self, follower: u64) -> Result<peer::LeaderTailReply, String> {
-        let (status, progress) = (self.status(), self.progress.get());
+        let status = self.status();
+        let progress = self.progress.get();
         let both = BTreeSet::from([self.node, follower]);
         if !is_majority(&status.configs, &both) || both.iter().any(|node| self.acknowledged.is_quarantined(*node)) {
             return Err("the leader and this follower are no majority".to_owned());

@@ -114,7 +114,8 @@ impl Forks {
 impl Replica {
     fn history(&self) -> History {
         // Read the tail before the terms, so that the terms cover it.
-        let (progress, status) = (self.progress.get(), self.status());
+        let progress = self.progress.get();
+        let status = self.status();
         let has_majority = status.role == Role::Leader
             && progress.tail_term == status.term
             && status.quorum_age_ms.is_some_and(|age| u128::from(age) <= self.election_timeout.as_millis());

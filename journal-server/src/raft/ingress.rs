@@ -63,9 +63,14 @@ impl Replica {
         // An error that ends the input early is sent as the last reply.
         let (early_end, ended) = tokio::sync::oneshot::channel();
         let (terms, replied_terms) = tokio::sync::mpsc::channel(IN_FLIGHT_MAX);
-        let (group, contact, forks) = (self.group, self.contact.clone(), self.peers.forks().clone());
+        let group = self.group;
+        let contact = self.contact.clone();
+        let forks = self.peers.forks().clone();
         let input = stream::unfold((requests, Some(early_end)), move |(mut requests, mut early_end)| {
-            let (admission, terms, contact, forks) = (admission.clone(), terms.clone(), contact.clone(), forks.clone());
+            let admission = admission.clone();
+            let terms = terms.clone();
+            let contact = contact.clone();
+            let forks = forks.clone();
             async move {
                 let request = requests.next().await?.ok()?;
                 let outcome = match admission.takes(&request.entries) {
@@ -111,7 +116,8 @@ impl Replica {
         let request = request_in(self.group, self.peers.forks(), request).map_err(|error| error.to_string())?;
         self.contact.note(&request, Instant::now());
         let term = types::segment_vote(&request.vote).term;
-        let (prev, last) = (request.prev_log_id, request.entries.last().map(|entry| entry.log_id));
+        let prev = request.prev_log_id;
+        let last = request.entries.last().map(|entry| entry.log_id);
         let outcome = match self.raft.append_entries(request).await.map_err(|error| error.to_string())? {
             AppendEntriesResponse::Success => matched_out(last.or(prev)),
             AppendEntriesResponse::PartialSuccess(upto) => matched_out(upto),

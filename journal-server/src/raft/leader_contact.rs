@@ -194,7 +194,8 @@ mod tests {
     #[test]
     fn a_follower_may_lag_by_a_heartbeat_at_any_write_rate() {
         let mut scene = Scene::new();
-        let (each, mut tail) = (1_000_000, 1u64);
+        let each = 1_000_000;
+        let mut tail = 1u64;
         for heartbeat in 0..100 {
             scene.receive(5, tail);
             // The tails reported in the initial phase are due at once.

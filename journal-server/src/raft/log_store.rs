@@ -124,7 +124,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
 
     async fn get_key_log_ids(&mut self, range: RangeInclusive<LogId>) -> io::Result<Vec<LogId>> {
         // The last log id of each term in the range, which is known without reading the disk.
-        let (first, last) = (types::segment_id(range.start()), types::segment_id(range.end()));
+        let first = types::segment_id(range.start());
+        let last = types::segment_id(range.end());
         let bounds = self.log.term_bounds();
         let inside = |begin: &&SegmentId| begin.position > first.position && begin.position <= last.position;
         let ends = bounds.iter().filter(inside).filter_map(|begin| self.log.log_id_at(begin.position - 1));
@@ -182,7 +183,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             self.notices.on_membership(membership.id);
         }
         self.progress.terms.on_append(&entries);
-        let (last, notices) = (entries.last().map(|entry| entry.id), self.notices.clone());
+        let last = entries.last().map(|entry| entry.id);
+        let notices = self.notices.clone();
         let done = move |result: io::Result<()>| {
             if let (Ok(()), Some(last)) = (&result, last) {
                 notices.on_synced(last);

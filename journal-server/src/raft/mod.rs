@@ -192,7 +192,8 @@ impl Replica {
         let Parts { group, node, log, progress, offload, peers, genesis, timing, lost } = parts;
         progress.terms.load(&log, offload).await;
         let machine = StateMachine::recover(log.clone(), progress.clone(), offload, genesis)?;
-        let (state, frozen) = (machine.watch(), machine.watch_frozen());
+        let state = machine.watch();
+        let frozen = machine.watch_frozen();
         let is_catalogue = matches!(**state.borrow(), GroupState::Catalogue(_));
         if is_catalogue {
             peers.quarantined().follow(state.clone());

@@ -147,7 +147,8 @@ impl RaftNetworkV2<TypeConfig> for Link {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Rpc<AppendEntriesResponse<TypeConfig>> {
-        let (prev, last) = (rpc.prev_log_id, rpc.entries.last().map(|e| e.log_id).or(rpc.prev_log_id));
+        let prev = rpc.prev_log_id;
+        let last = rpc.entries.last().map(|e| e.log_id).or(rpc.prev_log_id);
         Ok(match self.heartbeat(rpc, option.hard_ttl()).await? {
             Ok(upto) if upto == last => AppendEntriesResponse::Success,
             Ok(upto) => AppendEntriesResponse::PartialSuccess(upto),
@@ -299,10 +300,12 @@ impl Link {
             return Ok(stream::iter([Ok(Ok(Some(last)))]).boxed());
         }
         let window = Arc::new(Window { free: Semaphore::new(0), in_flight: AtomicUsize::new(0) });
-        let (term, prev) = (types::segment_vote(&first.vote).term, first.prev_log_id.as_ref().map(types::segment_id));
+        let term = types::segment_vote(&first.vote).term;
+        let prev = first.prev_log_id.as_ref().map(types::segment_id);
         let announcer = Announcer::new(self.notices.clone(), self.target, term, prev);
         let requests = Feed::new(first, input, window.clone(), announcer.clone()).with_notices(self.group);
-        let (mut forks, group) = (Some(self.forks.clone()), self.group);
+        let mut forks = Some(self.forks.clone());
+        let group = self.group;
         let requests = requests.map(move |request| match forks.take() {
             Some(forks) => peer::AppendEntries { histories: forks.for_entries(group), ..request },
             None => request,
@@ -431,7 +434,8 @@ impl Link {
     }
 
     fn has_lost(&self, term: u64, last: Option<journal_log::LogId>) -> bool {
-        let (node, before) = (self.target, self.acknowledged.is_quarantined(self.target));
+        let node = self.target;
+        let before = self.acknowledged.is_quarantined(self.target);
         let lost = self.acknowledged.has_lost(node, term, last);
         if lost && !before {
             let acknowledged = self.acknowledged.last_of(node, term);

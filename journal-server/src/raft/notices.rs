@@ -82,7 +82,8 @@ impl Notices {
 
     /// Waits until every position below `announced_tail` is committed here, or is known to be delivered nowhere.
     pub async fn settled(&self, term: u64, announced_tail: u64, progress: &ProgressTracker) {
-        let (mut progress, mut announced) = (progress.watch(), self.announced.subscribe());
+        let mut progress = progress.watch();
+        let mut announced = self.announced.subscribe();
         loop {
             let needed = announced_tail.min(tail_after(announced.borrow_and_update().highest(term)));
             if progress.borrow_and_update().tail >= needed {
@@ -101,7 +102,8 @@ impl Notices {
         let Some(metrics) = self.metrics.get() else { return false };
         let appended = self.membership.lock().filter(|at| at.term == term);
         let metrics = metrics.borrow_watched();
-        let (vote, membership) = (types::segment_vote(&metrics.vote), &metrics.membership_config);
+        let vote = types::segment_vote(&metrics.vote);
+        let membership = &metrics.membership_config;
         // A membership is in force once it is in the log, but openraft publishes it a moment later.
         let is_current = membership.log_id().as_ref().map(types::segment_id) >= appended;
         let both = BTreeSet::from([metrics.id, follower]);
@@ -144,7 +146,9 @@ impl Announcer {
             announced.open.insert(stream, None);
             false
         });
-        let (sent, has_readers, replies) = Default::default();
+        let sent = Default::default();
+        let has_readers = Default::default();
+        let replies = Default::default();
         Arc::new(Announcer { notices, stream, follower, term, begins_after, sent, has_readers, replies })
     }
 
@@ -180,11 +184,13 @@ impl Announcer {
 
     /// Waits for the next notice, and records it as announced.
     pub async fn next(&self) -> LogId {
-        let (mut synced, mut sent) = (self.notices.synced.subscribe(), self.sent.subscribe());
+        let mut synced = self.notices.synced.subscribe();
+        let mut sent = self.sent.subscribe();
         let mut has_readers = self.has_readers.subscribe();
         loop {
             drop(has_readers.wait_for(|has_readers| *has_readers).await);
-            let (own, theirs) = (*synced.borrow_and_update(), *sent.borrow_and_update());
+            let own = *synced.borrow_and_update();
+            let theirs = *sent.borrow_and_update();
             let both = if is_planted!(Unsynced) { theirs } else { own.min(theirs) };
             if let Some(notice) = both.filter(|both| self.announce(*both)) {
                 return notice;
@@ -308,7 +314,8 @@ mod tests {
 
     #[test]
     fn a_full_follower_withdraws_only_the_notices_of_its_stream() {
-        let (notices, progress) = (Arc::new(Notices::default()), ProgressTracker::new(1));
+        let notices = Arc::new(Notices::default());
+        let progress = ProgressTracker::new(1);
         drop(announced(&notices, 7));
         let full = announced(&notices, 9);
         assert_eq!((notices.announced_tail(3), notices.announced_tail(4)), (10, 0));

@@ -222,7 +222,8 @@ mod tests {
     #[test]
     fn decided_entries_release_their_resources() {
         let outcomes = AppendOutcomes::default();
-        let (first, second) = (nothing(), nothing());
+        let first = nothing();
+        let second = nothing();
         for held in [&first, &first, &second] {
             outcomes.issue(10, held.clone());
         }

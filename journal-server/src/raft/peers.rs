@@ -146,7 +146,8 @@ impl Peers {
         if let Some(peer) = peers.get(&node).filter(|peer| peer.address == address) {
             return peer.clone();
         }
-        let (channel, handshake) = (self.dial.channel(address), self.sender_identity.to(node));
+        let channel = self.dial.channel(address);
+        let handshake = self.sender_identity.to(node);
         let control_stream = || {
             let (control, calls) = mpsc::channel(CONTROL_QUEUE);
             let task = ControlTask { channel: channel.clone(), handshake, calls, slowest: self.slowest.clone() };
@@ -318,7 +319,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn each_slow_answer_counts_for_a_minute() {
-        let (slowest, seconds) = (SlowestAnswer::default(), Duration::from_secs);
+        let slowest = SlowestAnswer::default();
+        let seconds = Duration::from_secs;
         slowest.note(seconds(5));
         tokio::time::advance(seconds(58)).await;
         slowest.note(seconds(1));

@@ -284,7 +284,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let id = entry.log_id;
             // openraft applies only above the last applied entry or installed snapshot. It calls `save_committed`
             // first, except at the start, when it reapplies up to the commit that `recover` has published.
-            let (position, applied) = (id.index(), self.applied.map(|applied| applied.index()));
+            let position = id.index();
+            let applied = self.applied.map(|applied| applied.index());
             assert!(Some(position) > applied, "the applied position must rise: {position} after {applied:?}");
             assert!(position < self.progress.get().tail, "the entry at {position} is applied, but not committed");
             let may_wait = is_journal && !matches!(entry.payload, EntryPayload::Membership(_));

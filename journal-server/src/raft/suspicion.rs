@@ -76,9 +76,11 @@ impl Replica {
 
     /// Watches the group's leaders until Raft stops.
     pub async fn watch_leader(&self, reluctance: impl Fn() -> u32) {
-        let (mut changes, mut broken) = (self.watch_status(), self.peers.watch_broken());
+        let mut changes = self.watch_status();
+        let mut broken = self.peers.watch_broken();
         let overdue = self.heartbeat + self.election_timeout / 20;
-        let (mut checked, mut leads) = (Instant::now(), self.status().role == Role::Leader);
+        let mut checked = Instant::now();
+        let mut leads = self.status().role == Role::Leader;
         let mut usage = Usage::default();
         loop {
             usage.note(self.log.last().map(|id| (id.term, id.position)));
@@ -148,9 +150,11 @@ impl Replica {
 
     /// Polls the voters until a leader is heard, or until openraft's timers are due.
     async fn elect(&self, term: u64, leader: u64, reluctance: &impl Fn() -> u32) {
-        let (until, mut campaigns) = (Instant::now() + 2 * self.election_timeout, Vec::new());
+        let until = Instant::now() + 2 * self.election_timeout;
+        let mut campaigns = Vec::new();
         while Instant::now() < until && campaigns.len() < CAMPAIGNS_MAX {
-            let (status, next) = (&self.status(), Instant::now() + POLL_EVERY);
+            let status = &self.status();
+            let next = Instant::now() + POLL_EVERY;
             let others = self.voters(status).into_iter().filter(|node| ![self.node, leader].contains(node));
             let replies = join_all(others.map(|node| async move { Some((node, self.ask(status, node).await?)) })).await;
             let own = self.poll(reluctance());
@@ -279,7 +283,8 @@ mod tests {
 
     #[test]
     fn a_group_in_use_elects_before_the_idle_ones() {
-        let (mut usage, timeout) = (Usage::default(), Duration::from_secs(1));
+        let mut usage = Usage::default();
+        let timeout = Duration::from_secs(1);
         usage.note(Some((TERM, 10)));
         usage.note(Some((TERM + 1, 11)));
         assert_eq!([0, 1, 99, 100].map(|group| usage.delay(group, timeout).as_millis()), [0, 5, 495, 0]);

@@ -128,7 +128,8 @@ pub async fn read(log: &Log, offload: Offload, position: u64) -> Option<LogEntry
 ///   log continues the log of a leader, and a leader holds all entries that were committed before its term.
 /// - One term has had two leaders. openraft would take their entries for the same.
 pub(super) fn contradiction(own: &History, own_term: u64, theirs: &History) -> Option<u64> {
-    let (ours, their_terms) = (latest(&own.terms), latest(&theirs.terms));
+    let ours = latest(&own.terms);
+    let their_terms = latest(&theirs.terms);
     let is_current = their_terms.last().is_some_and(|newest| newest.term >= own_term);
     let end = if is_current { own.tail } else { own.tail.min(theirs.tail) };
     let differs = |position: &u64| {
@@ -167,7 +168,8 @@ mod tests {
         let behind = history(50, &[(1, 1, 7)]);
         let deposed = history(90, &[(1, 1, 7)]);
         let overwrites_the_uncommitted = history(300, &[(1, 1, 7), (2, 100, 8), (4, 160, 5)]);
-        let (unreadable, forgotten) = (history(150, &[(1, 1, 0), (2, 100, 0)]), history(900, &[(80, 800, 3)]));
+        let unreadable = history(150, &[(1, 1, 0), (2, 100, 0)]);
+        let forgotten = history(900, &[(80, 800, 3)]);
         for theirs in [behind, deposed, overwrites_the_uncommitted, unreadable, forgotten, History::default()] {
             assert_eq!(contradiction(&own, 3, &theirs), None, "{theirs:?}");
         }

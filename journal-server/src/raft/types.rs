@@ -154,7 +154,8 @@ fn number_in(what: &str, number: u64) -> Result<u64, Malformed> {
 }
 
 pub(super) fn id_in(id: peer::LogId) -> Result<LogId, Malformed> {
-    let (term, position) = (number_in("term", id.term)?, number_in("position", id.position)?);
+    let term = number_in("term", id.term)?;
+    let position = number_in("position", id.position)?;
     Ok(log_id(journal_log::LogId { term, position }))
 }
 

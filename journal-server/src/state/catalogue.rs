@@ -363,7 +363,8 @@ impl Catalogue {
                 if learner.is_some() && self.quarantined.contains(new) {
                     return invalid("the new node lost what it had acknowledged");
                 }
-                let (voter, zone) = (record.voter, learner.map(|it| it.zone.clone()).unwrap_or_default());
+                let voter = record.voter;
+                let zone = learner.map(|it| it.zone.clone()).unwrap_or_default();
                 self.members.remove(old);
                 leaving.insert(*old);
                 leaving.remove(new);
@@ -469,8 +470,9 @@ mod tests {
                 JournalRecord { name: name.into(), voters: catalogue.founders(), parent, ..Default::default() };
             Command::CreateJournal(record)
         };
-        let (of_a, of_none, of_child) =
-            (child(&catalogue, "x", 5), child(&catalogue, "y", 4), child(&catalogue, "z", 7));
+        let of_a = child(&catalogue, "x", 5);
+        let of_none = child(&catalogue, "y", 4);
+        let of_child = child(&catalogue, "z", 7);
         assert_eq!(catalogue.apply(7, &of_a), Outcome::Journal { id: 7, created: true });
         assert_eq!(catalogue.apply(8, &of_none), Outcome::Refused(Refused::NoSuchJournal));
         assert!(matches!(catalogue.apply(9, &of_child), Outcome::Refused(Refused::Invalid(_))));
@@ -488,7 +490,9 @@ mod tests {
             let record = JournalRecord { name: "a".into(), voters: catalogue.founders(), first, ..Default::default() };
             Command::CreateJournal(record)
         };
-        let (anywhere, here, there) = (at(&catalogue, 0), at(&catalogue, 70), at(&catalogue, 71));
+        let anywhere = at(&catalogue, 0);
+        let here = at(&catalogue, 70);
+        let there = at(&catalogue, 71);
         assert_eq!(catalogue.apply(5, &here), Outcome::Journal { id: 5, created: true });
         for same in [anywhere, here] {
             assert_eq!(catalogue.apply(6, &same), Outcome::Journal { id: 5, created: false });
@@ -500,8 +504,10 @@ mod tests {
 
     #[test]
     fn a_checkpointed_journal_never_gets_a_limit() {
-        let (mut catalogue, retention) = (three(), Retention { age_seconds: 60, bytes: 0 });
-        let (voters, policy) = (catalogue.founders(), TrimPolicy::Checkpointed);
+        let mut catalogue = three();
+        let retention = Retention { age_seconds: 60, bytes: 0 };
+        let voters = catalogue.founders();
+        let policy = TrimPolicy::Checkpointed;
         let plain = JournalRecord { name: "k".into(), voters, policy, ..JournalRecord::default() };
         let limited = JournalRecord { retention, ..plain.clone() };
         let is_refused = |outcome| matches!(outcome, Outcome::Refused(Refused::Invalid(_)));

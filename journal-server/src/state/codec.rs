@@ -395,7 +395,8 @@ fn catalogue_in(wire: wire::CatalogueState) -> Result<Catalogue, BadState> {
     }
     if let Some(change) = wire.change {
         let what = change_in(change.what.ok_or_else(|| missing("the pending change"))?)?;
-        let (groups, leaving) = (change.groups.into_iter().collect(), change.leaving.into_iter().collect());
+        let groups = change.groups.into_iter().collect();
+        let leaving = change.leaving.into_iter().collect();
         catalogue.change = Some(PendingChange { id: change.id, what, groups, leaving });
     }
     catalogue.changed_at = wire.changed_at;

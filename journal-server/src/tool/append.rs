@@ -75,7 +75,8 @@ pub async fn run(connection: &Connection, args: Args) -> anyhow::Result<()> {
     let retry_for = args.retry_for.or((!args.resend).then_some(RETRY_FOR));
     let mut sender =
         Sender { journal, retry_for, resend: args.resend, at: args.at.map(Position), stream: None, sent: 0 };
-    let (start, mut number) = (rand10::random::<u64>(), 0u64);
+    let start = rand10::random::<u64>();
+    let mut number = 0u64;
     // Keep appending even if standard output is closed, and report the error at the end.
     let mut print_error = None;
     while let Some(window) = source.next_window()? {

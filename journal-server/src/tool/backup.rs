@@ -118,7 +118,8 @@ enum Written {
 }
 
 async fn write(journal: &RemoteJournal, header: &Header, file: &File) -> anyhow::Result<Written> {
-    let (mut out, mut checksum) = (BufWriter::new(file), crc32fast::Hasher::new());
+    let mut out = BufWriter::new(file);
+    let mut checksum = crc32fast::Hasher::new();
     out.write_all(MAGIC)?;
     let mut record = |body: Vec<u8>| {
         checksum.update(&body);
@@ -126,7 +127,9 @@ async fn write(journal: &RemoteJournal, header: &Header, file: &File) -> anyhow:
         out.write_all(head.as_flattened()).and_then(|()| out.write_all(&body))
     };
     record(serde_json::to_vec(header)?)?;
-    let (mut next, tail, mut entries) = (Position(header.start), Position(header.tail), 0);
+    let mut next = Position(header.start);
+    let tail = Position(header.tail);
+    let mut entries = 0;
     let mut runs = journal.tail(next).await?;
     while next < tail {
         let run = tokio::time::timeout(SILENCE_MAX, runs.next()).await.ok().flatten();
@@ -151,7 +154,8 @@ struct Records {
 
 impl Records {
     fn open(path: &Path) -> anyhow::Result<(Records, Header)> {
-        let (mut file, mut magic) = (BufReader::new(File::open(path)?), [0; MAGIC.len()]);
+        let mut file = BufReader::new(File::open(path)?);
+        let mut magic = [0; MAGIC.len()];
         ensure!(
             file.read_exact(&mut magic).is_ok() && magic == *MAGIC,
             "it is no file of `journal backup`. For a snapshot or an archive of etcd adapters, use \

@@ -180,15 +180,18 @@ pub fn run(args: Args) -> anyhow::Result<()> {
 
 /// Issues or renews the certificate of one program, and adds its rule unless the rule file has it.
 fn add_program(args: &Args, program: &str) -> anyhow::Result<()> {
-    let (dir, now) = (&args.dir, UNIX_EPOCH.elapsed()?);
+    let dir = &args.dir;
+    let now = UNIX_EPOCH.elapsed()?;
     ensure!(dir.join(AUTHORITY).exists(), "{} has no authority: name the DIR of your nodes", dir.display());
     let store = Store::open(dir).with_context(|| format!("cannot use {}", dir.display()))?;
-    let (folder, name) = (format!("program-{program}"), format!("journal:program:{program}"));
+    let folder = format!("program-{program}");
+    let name = format!("journal:program:{program}");
     let journals: Vec<&str> = args.journals.iter().map(JournalName::as_str).collect();
     // These names need no escapes, so their lists look the same in Rust and in TOML.
     let rule = format!("[[rule]]\nwho = [{name:?}]\nmay = {:?}\njournals = {journals:?}\n", args.may);
     let path = dir.join("rules.toml");
-    let (before, added) = (read(&path)?, format!("\n{rule}"));
+    let before = read(&path)?;
+    let added = format!("\n{rule}");
     let others = before.replace(&added, "");
     let rules = if before.contains(&added) { before } else { before + &added };
     Rules::parse(&path, &rules, None).map_err(anyhow::Error::msg)?;
@@ -201,7 +204,8 @@ fn add_program(args: &Args, program: &str) -> anyhow::Result<()> {
     folders.issue(now, end, &mut table)?;
     folders.store.put_file("rules.toml", &rules)?;
 
-    let (mut out, path) = (std::io::stdout(), path.display());
+    let mut out = std::io::stdout();
+    let path = path.display();
     writeln!(out, "{}\n\nvalid until {}\n", table.lines().join("\n"), time(end.as_secs() * 1000))?;
     writeln!(out, "{path} has this rule now. Add it to the rule file of every node, or copy {path} there:\n\n{rule}")?;
     if others.contains(&format!("{name:?}")) {
@@ -255,7 +259,8 @@ impl Folders {
                 "renewed"
             } else {
                 let key = KeyPair::generate()?;
-                let (certificate, key) = (authority.sign(holder, &key, now, end)?, key.serialize_pem());
+                let certificate = authority.sign(holder, &key, now, end)?;
+                let key = key.serialize_pem();
                 let files = [("ca.crt", &authority.pem), ("tls.crt", &certificate), ("tls.key", &key)];
                 store.put_folder(folder, &files)?;
                 "created"
@@ -359,12 +364,14 @@ struct Pair {
 impl Pair {
     fn read(folder: &Path, stem: &str) -> anyhow::Result<Pair> {
         let path = folder.join(stem);
-        let (pem, key) = (read(&path.with_extension("crt"))?, read(&path.with_extension("key"))?);
+        let pem = read(&path.with_extension("crt"))?;
+        let key = read(&path.with_extension("key"))?;
         Pair::parse(pem, &key).with_context(|| format!("cannot use {0}.crt and {0}.key", path.display()))
     }
 
     fn parse(pem: String, key: &str) -> anyhow::Result<Pair> {
-        let (der, key) = (CertificateDer::from_pem_slice(pem.as_bytes())?, KeyPair::from_pem(key)?);
+        let der = CertificateDer::from_pem_slice(pem.as_bytes())?;
+        let key = KeyPair::from_pem(key)?;
         let (_, certificate) = x509_parser::parse_x509_certificate(&der)?;
         let public_key: &[u8] = &certificate.public_key().subject_public_key.data;
         ensure!(public_key == key.public_key_raw(), "the key belongs to another certificate");
@@ -421,7 +428,8 @@ impl Store {
 
     /// Calls `fill` with an empty staging folder, and then syncs the folder that contains `name`.
     fn put(&self, name: &str, fill: impl FnOnce(&Path) -> std::io::Result<()>) -> anyhow::Result<()> {
-        let (staging, path) = (self.dir.join(STAGING), self.dir.join(name));
+        let staging = self.dir.join(STAGING);
+        let path = self.dir.join(name);
         let put = || {
             if staging.exists() {
                 fs::remove_dir_all(&staging)?;

@@ -63,7 +63,8 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     let data = DataDir::open(&args.dir)?;
     let groups = data.groups()?;
     let progress = Progress::new(&groups, false)?;
-    let (mut losses, mut irreparable) = (Vec::new(), 0);
+    let mut losses = Vec::new();
+    let mut irreparable = 0;
     for group in groups {
         let verdict = check(&group, &progress)?;
         match loss(&verdict) {

@@ -71,7 +71,8 @@ pub fn keeps(retention: Retention) -> String {
 pub async fn run(connection: &Connection, Args { name, limits, yes }: Args) -> anyhow::Result<()> {
     let admin = connection.admin()?;
     let mut journal = find(&admin, &name).await?;
-    let (old, new) = (journal.retention, limits.over(journal.retention));
+    let old = journal.retention;
+    let new = limits.over(journal.retention);
     let is_lower = |old: u64, new: u64| new > 0 && (old == 0 || new < old);
     let deletes = is_lower(old.age_seconds, new.age_seconds) || is_lower(old.bytes, new.bytes);
     // The nodes refuse a limit for any other policy, so a question would only mislead.

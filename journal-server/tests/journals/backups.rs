@@ -9,7 +9,9 @@ use crate::Node;
 async fn all(node: &Node, name: &str) -> Vec<TailEntry> {
     let journal = node.client.journal(&name.parse().unwrap()).await.unwrap();
     let Tail { start, tail, .. } = journal.check_tail().await.unwrap();
-    let (mut runs, mut next, mut entries) = (journal.tail(start).await.unwrap(), start, Vec::new());
+    let mut runs = journal.tail(start).await.unwrap();
+    let mut next = start;
+    let mut entries = Vec::new();
     while next < tail {
         let run = runs.next().await.unwrap().unwrap();
         next = run.to;
@@ -20,7 +22,9 @@ async fn all(node: &Node, name: &str) -> Vec<TailEntry> {
 
 #[tokio::test]
 async fn a_restored_journal_has_the_same_entries_and_no_others() {
-    let (old, new, dir) = (Node::ready().await, Node::ready().await, tempfile::tempdir().unwrap());
+    let old = Node::ready().await;
+    let new = Node::ready().await;
+    let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("audit.backup").display().to_string();
     old.aged([9, 8, 7, 6]).await;
     let journal = old.journal("audit", TrimPolicy::Free).await;
@@ -31,7 +35,8 @@ async fn a_restored_journal_has_the_same_entries_and_no_others() {
     journal.trim(all(&old, "audit").await[1].position).await.unwrap();
     old.tool(&["quota", "audit", "1GiB"]);
     old.tool(&["retention", "audit", "--max-age=30d", "--yes"]);
-    let (held, source) = (all(&old, "audit").await, old.described().await);
+    let held = all(&old, "audit").await;
+    let source = old.described().await;
     assert!(old.tool(&["backup", "audit", "--to", &file]).contains("has 11 entries"));
 
     let printed = new.tool(&["restore", "audit", "--from", &file]);
@@ -44,7 +49,8 @@ async fn a_restored_journal_has_the_same_entries_and_no_others() {
     assert!(new.tool(&["retention", "audit"]).contains("has no limit"));
 
     // Neither command replaces anything when it is repeated.
-    let (bytes, later) = (std::fs::read(&file).unwrap(), new.tool(&["append", "audit", "later"]));
+    let bytes = std::fs::read(&file).unwrap();
+    let later = new.tool(&["append", "audit", "later"]);
     assert!(new.refused(&["backup", "audit", "--to", &file]).contains("exists already"));
     assert!(new.refused(&["restore", "audit", "--from", &file]).contains("already restored from this source"));
     assert!(old.refused(&["restore", "audit", "--from", &file]).contains("exists already"));
@@ -100,7 +106,8 @@ async fn a_closed_journal_is_restored_under_its_old_name() {
 
 #[tokio::test]
 async fn a_damaged_file_restores_nothing() {
-    let (node, dir) = (Node::ready().await, tempfile::tempdir().unwrap());
+    let node = Node::ready().await;
+    let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("audit.backup").display().to_string();
     node.aged([2, 1]).await;
     node.tool(&["backup", "audit", "--to", &file]);

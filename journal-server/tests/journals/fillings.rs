@@ -49,7 +49,8 @@ pub fn connector() -> Arc<TcpConnector> {
 
 pub async fn entries(journal: &dyn ReadJournal) -> Vec<TailEntry> {
     let Description { start, tail, .. } = journal.describe().await.unwrap();
-    let (mut runs, mut entries) = (journal.tail(start).await.unwrap(), Vec::new());
+    let mut runs = journal.tail(start).await.unwrap();
+    let mut entries = Vec::new();
     loop {
         let run = runs.next().await.unwrap().unwrap();
         entries.extend(run.entries);
@@ -167,7 +168,8 @@ async fn a_source_with_another_last_entry_is_not_taken_for_restored() {
 /// Each attempt is dropped one step later than the one before, until an attempt completes.
 #[tokio::test]
 async fn a_restore_may_be_killed_at_any_point() {
-    let ((lost, held), new) = (lost_node().await, Node::ready().await);
+    let (lost, held) = lost_node().await;
+    let new = Node::ready().await;
     let old = new.journal("audit", TrimPolicy::Free).await;
     let position = old.append(Entry::new("old")).await.unwrap();
     assert!(new.refused(&["restore", "audit", "--from", lost.data_dir()]).contains("audit exists already"));
@@ -206,7 +208,8 @@ async fn two_restores_of_one_directory_have_different_identities() {
     let (lost, _) = lost_node().await;
     let (first, _) = lost.restore("audit").await;
     let (second, _) = lost.restore("audit").await;
-    let (earlier, later) = (first.described().await, second.described().await);
+    let earlier = first.described().await;
+    let later = second.described().await;
     assert_eq!((earlier.lineage, earlier.filled_from), (later.lineage, later.filled_from));
     assert_ne!(earlier.identity().key, later.identity().key);
     assert!(later.is_replacement_of(&earlier.identity()) && !earlier.is_replacement_of(&later.identity()));
@@ -226,10 +229,12 @@ async fn publishing_a_replacement_closes_the_journal() {
     let old = node.journal("audit", TrimPolicy::Free).await;
     let copy = NewFilling { kind: FillingKind::Copy, ..replacement() };
     assert_eq!(reason(node.client.admin().begin_filling(copy).await), Some(Reason::Exists));
-    let (filling, mut published) = (node.begin().await, None);
+    let filling = node.begin().await;
+    let mut published = None;
     let publish = async { published = Some(filling.publish().await.unwrap()) };
     conformance::a_closed_journal_has_ended(old.clone(), publish).await;
-    let (published, old) = (published.unwrap(), old.describe().await.unwrap());
+    let published = published.unwrap();
+    let old = old.describe().await.unwrap();
     let closed = published.closed.unwrap();
     assert_eq!((closed.name, closed.tail), (format!("audit.closed-{}", old.id), old.tail));
     assert!(published.description.is_replacement_of(&old.identity()));
@@ -246,7 +251,8 @@ async fn a_publication_is_refused_if_the_name_has_changed_hands() {
     let first = node.journal("audit", TrimPolicy::Free).await;
     assert_eq!(reason(before_creation.publish().await), Some(Reason::Exists));
 
-    let (displaced, before_deletion) = (node.begin().await, node.begin().await);
+    let displaced = node.begin().await;
+    let before_deletion = node.begin().await;
     assert_eq!(reason(displaced.publish().await), Some(Reason::NoSuchJournal));
     first.append(Entry::new("a displaced filling must close nothing")).await.unwrap();
 

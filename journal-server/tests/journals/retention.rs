@@ -12,7 +12,8 @@ use crate::fillings::entries;
 impl Node {
     /// Makes the journal `audit` with one entry for each of these ages, in hours. Each entry's text is its age.
     pub async fn aged(&self, hours: impl IntoIterator<Item = u64>) {
-        let (filling, now_ms) = (self.begin().await, UNIX_EPOCH.elapsed().unwrap().as_millis() as u64);
+        let filling = self.begin().await;
+        let now_ms = UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
         for hours in hours {
             let origin = Origin { time_ms: now_ms - hours * 3_600_000, writer: format!("writer-{hours}").into() };
             let entry = Entry { origin: Some(Box::new(origin)), ..Entry::new(hours.to_string()) };
@@ -78,7 +79,8 @@ async fn a_limit_by_size_keeps_the_newest_entries() {
     assert!(node.refused(&["quota", "large", "4MiB"]).contains("raise the quota"));
     assert!(node.refused(&["create", "large", "--quota=1GiB"]).contains("journal quota large SIZE"));
     node.tool(&["create", "audit", "--max-size=1MiB"]);
-    let (journal, mut positions) = (node.journal("audit", TrimPolicy::Free).await, Vec::new());
+    let journal = node.journal("audit", TrimPolicy::Free).await;
+    let mut positions = Vec::new();
     for _ in 0..30 {
         positions.push(journal.append(Entry::new(vec![7; 100 << 10])).await.unwrap());
     }

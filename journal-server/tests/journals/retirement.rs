@@ -89,7 +89,9 @@ impl Drop for Nodes {
 async fn a_lost_cluster_retires_and_cannot_return() {
     let mut nodes = Nodes::new();
     (0..4).for_each(|node| nodes.start(node, "old", &[]));
-    let (client, survivor, spare) = (nodes.client(), nodes.addresses[2].clone(), nodes.addresses[3].clone());
+    let client = nodes.client();
+    let survivor = nodes.addresses[2].clone();
+    let spare = nodes.addresses[3].clone();
     let admin = client.admin();
     let create = async || client.journal_or_create(&name(), TrimPolicy::Checkpointed, 0).await;
     let journal = eventually("the journal is created", create).await.unwrap();

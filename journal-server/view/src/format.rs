@@ -77,18 +77,23 @@ pub fn bytes(bytes: u64) -> String {
 
 /// Milliseconds since 1970 as `2026-11-03T14:03:07.250Z`.
 pub fn time(ms: u64) -> String {
-    let (days, ms_of_day) = (ms / 86_400_000, ms % 86_400_000);
+    let days = ms / 86_400_000;
+    let ms_of_day = ms % 86_400_000;
     // Count years from March, so that the leap day comes last. Every era of 400 years has the same number of days.
     let days = days + 719_468;
-    let (era, day) = (days / 146_097, days % 146_097);
+    let era = days / 146_097;
+    let day = days % 146_097;
     let year_of_era = (day - day / 1_460 + day / 36_524 - day / 146_096) / 365;
     let day_of_year = day - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
     let from_march = (5 * day_of_year + 2) / 153;
     let day_of_month = day_of_year - (153 * from_march + 2) / 5 + 1;
     let month = if from_march < 10 { from_march + 3 } else { from_march - 9 };
     let year = era * 400 + year_of_era + u64::from(month <= 2);
-    let (seconds, ms) = (ms_of_day / 1000, ms_of_day % 1000);
-    let (hour, minute, second) = (seconds / 3600, seconds / 60 % 60, seconds % 60);
+    let seconds = ms_of_day / 1000;
+    let ms = ms_of_day % 1000;
+    let hour = seconds / 3600;
+    let minute = seconds / 60 % 60;
+    let second = seconds % 60;
     format!("{year:04}-{month:02}-{day_of_month:02}T{hour:02}:{minute:02}:{second:02}.{ms:03}Z")
 }
 
@@ -155,7 +160,9 @@ pub fn millis(micros: u64) -> String {
 /// Formats as `3d 4h` or `12m 5s`.
 pub fn age(millis: u64) -> String {
     let seconds = millis / 1000;
-    let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86_400);
+    let minutes = seconds / 60;
+    let hours = seconds / 3600;
+    let days = seconds / 86_400;
     match () {
         _ if days > 0 => format!("{days}d {}h", hours % 24),
         _ if hours > 0 => format!("{hours}h {}m", minutes % 60),

@@ -356,7 +356,9 @@ fn unreachable_member(
         Some(Err(why)) => why.clone(),
         None => "its address is unknown".to_owned(),
     };
-    let (name, address, role) = (member.name.clone(), member.address.clone(), member.role.clone());
+    let name = member.name.clone();
+    let address = member.address.clone();
+    let role = member.role.clone();
     let is_managed = member.kind() == NodeKind::Managed;
     Node {
         id,

@@ -98,8 +98,10 @@ impl View {
             let names = journal.voters.iter().map(String::as_str);
             names.filter(|name| !members().any(|node| node.name == *name && has(node))).collect()
         };
-        let (silent, unready) = (lacking(|node| node.answers), lacking(|node| node.ready));
-        let (voters, majority) = (journal.voters.len(), journal.voters.len() / 2 + 1);
+        let silent = lacking(|node| node.answers);
+        let unready = lacking(|node| node.ready);
+        let voters = journal.voters.len();
+        let majority = journal.voters.len() / 2 + 1;
         let lacks_majority = !silent.is_empty() && voters - silent.len() < majority;
         let stopped = |why: &str, advice: &str| Some(Verdict::stopped(which, why, advice));
 
@@ -172,7 +174,8 @@ mod tests {
 
     #[test]
     fn the_sentence_follows_the_ready_voters() {
-        let (led, at_risk) = (Some("a"), "Writes work, but a failure would stop them");
+        let led = Some("a");
+        let at_risk = "Writes work, but a failure would stop them";
         let table = [
             ("rrr", &[led][..], "All is well.".to_owned()),
             ("rrrrs", &[led], "All is well.".into()),

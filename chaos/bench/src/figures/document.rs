@@ -70,7 +70,8 @@ mod tests {
 
     #[test]
     fn a_whole_run_leaves_one_table() {
-        let (old, whole) = (document(&[run("1", &["put"]), run("2", &["get"])]), run("3", &["get", "put"]));
+        let old = document(&[run("1", &["put"]), run("2", &["get"])]);
+        let whole = run("3", &["get", "put"]);
         assert_eq!(with_run("no markers", &whole), None);
         assert_eq!(with_run(&old, &whole), Some(document(&[whole])));
     }

@@ -48,7 +48,8 @@ async fn measure_case(plan: &Plan, case: &Case, table: &mut Table) -> anyhow::Re
     print_step(format!("{}, under the puts of {CLIENTS} clients", case.what));
     let nodes = Options { extra_nodes: 1, ..Options::default() };
     let deployment = Deployment::separate(1).timers(Timers::Production).below(&plan.dir).nodes(nodes).start().await?;
-    let (cluster, adapter) = (deployment.cluster(), &deployment[0]);
+    let cluster = deployment.cluster();
+    let adapter = &deployment[0];
     if case.filled {
         restart::fill(&cluster.journal("figures").await?, plan.restart_bytes).await?;
     }
@@ -77,7 +78,8 @@ async fn measure_case(plan: &Plan, case: &Case, table: &mut Table) -> anyhow::Re
     sleep(Duration::from_secs(3)).await;
     recorder.wait_for_write(adapter).await?;
     let written = recorder.end().await;
-    let (puts, wait) = (written.acknowledged(), written.longest_wait());
+    let puts = written.acknowledged();
+    let wait = written.longest_wait();
 
     // Read from a store that is built anew from the journal, because the old store would hide a loss in the journal.
     adapter.stop().await?;
@@ -121,7 +123,8 @@ async fn start(cluster: &Cluster, number: usize) -> anyhow::Result<NodeId> {
 
 /// Waits until the node votes in every group.
 async fn wait_for_vote(cluster: &Cluster, id: NodeId) -> anyhow::Result<()> {
-    let (admin, begun) = (cluster.client()?.admin(), Instant::now());
+    let admin = cluster.client()?.admin();
+    let begun = Instant::now();
     loop {
         let view = View::take(&admin).await?;
         if view.change.is_none() && view.nodes.iter().any(|node| node.node_id() == Some(id) && node.role == "voter") {

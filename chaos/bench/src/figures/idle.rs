@@ -46,7 +46,8 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     sleep(Duration::from_secs(5)).await;
 
     let cpu = || etcd_load::cpu_seconds(pid).context("the leader runs");
-    let (before, begun) = (cpu()?, Instant::now());
+    let before = cpu()?;
+    let begun = Instant::now();
     let mut most = 0;
     while begun.elapsed() < Duration::from_secs(plan.idle_s) {
         sleep(Duration::from_secs(1)).await;

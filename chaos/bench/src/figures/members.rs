@@ -98,7 +98,8 @@ async fn switch(plan: &Plan, names: [String; 2], bytes: f64, target: f64, table:
 
 /// Writes keys until etcd's database has this size. Returns the number of keys, and the size.
 async fn fill(member: &Member, bytes: f64) -> anyhow::Result<(u64, f64)> {
-    let (mut kv, mut keys) = (KvClient::new(member.channel()), 0);
+    let mut kv = KvClient::new(member.channel());
+    let mut keys = 0;
     let put = |number: u64| {
         let mut value = vec![b' '; VALUE_BYTES];
         rand::rng().fill_bytes(&mut value[..VALUE_BYTES / 2]);
@@ -128,7 +129,8 @@ fn estimate(log: &str) -> Option<f64> {
 
 async fn puts(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let tool = build_peer(&plan.repository, "benchmark")?.context("etcd's benchmark could not be built here")?;
-    let (mut ratios, mut lines) = (Vec::new(), Vec::new());
+    let mut ratios = Vec::new();
+    let mut lines = Vec::new();
     for number in 1..=plan.pairs {
         let mut rates = Vec::new();
         for (program, who) in [(Program::Ours, "our members"), (Program::Stock, "members of etcd")] {
@@ -156,7 +158,9 @@ async fn puts(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
 async fn idle(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     print_step("one member: its first start, its memory when idle, and two restarts");
     let members = Deployment::members(1).timers(Timers::Production).below(&plan.dir).prepare().await?;
-    let (member, mut seconds, mut sizes) = (&members[0], Vec::new(), Vec::new());
+    let member = &members[0];
+    let mut seconds = Vec::new();
+    let mut sizes = Vec::new();
     for start in 0..3 {
         let begun = Instant::now();
         member.start()?;

@@ -28,7 +28,10 @@ pub async fn measure(plan: &Plan, table: &mut Table) {
 
 async fn against_jetstream(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let program = build_peer(&plan.repository, "nats")?.context("nats-server could not be built here")?;
-    let (mut ours, mut synced, mut default, mut lines) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let mut ours = Vec::new();
+    let mut synced = Vec::new();
+    let mut default = Vec::new();
+    let mut lines = Vec::new();
     for number in 1..=plan.pairs {
         print_step(format!("pair {number} of {}: journal, JetStream with and without syncs", plan.pairs));
         let load = on_journal(plan, async |bench| bench.closed(APPENDERS).await).await?;
@@ -62,7 +65,9 @@ async fn against_jetstream(plan: &Plan, table: &mut Table) -> anyhow::Result<()>
 }
 
 async fn conditional(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
-    let (mut with, mut without, mut lines) = (Vec::new(), Vec::new(), Vec::new());
+    let mut with = Vec::new();
+    let mut without = Vec::new();
+    let mut lines = Vec::new();
     for number in 1..=plan.pairs {
         print_step(format!("pair {number} of {}: one pipelined appender, with and without a condition", plan.pairs));
         for (is_conditional, who, loads) in [(true, "conditional", &mut with), (false, "plain", &mut without)] {
@@ -77,7 +82,8 @@ async fn conditional(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
 }
 
 fn lengths(plan: &Plan) -> journal::Plan {
-    let (warm_up, duration) = (Duration::from_secs(plan.warm_up_s), Duration::from_secs(plan.duration_s));
+    let warm_up = Duration::from_secs(plan.warm_up_s);
+    let duration = Duration::from_secs(plan.duration_s);
     journal::Plan { warm_up, duration, server_pids: Vec::new() }
 }
 

@@ -108,7 +108,8 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
 
 async fn pair(plan: &Plan, etcd: Option<&Stock>, lines: &mut Vec<String>) -> anyhow::Result<Pair> {
     let dir = plan.fresh("pair")?;
-    let (warm_up, duration) = (Duration::from_secs(plan.warm_up_s), Duration::from_secs(plan.duration_s));
+    let warm_up = Duration::from_secs(plan.warm_up_s);
+    let duration = Duration::from_secs(plan.duration_s);
     let sync_us = sync_p50_us(plan, dir.path(), lines).await?;
     let ping = ping::measure(duration).await?;
     note(lines, format!("ping: {}", ping.line()));
@@ -131,7 +132,9 @@ async fn pair(plan: &Plan, etcd: Option<&Stock>, lines: &mut Vec<String>) -> any
         ensure!(load.failed == 0, "{} entries failed: {:?}", load.failed, load.first_failure);
         Ok(load)
     };
-    let (appender_1, appenders_256, appenders_1000) = (closed(1).await?, closed(256).await?, closed(1000).await?);
+    let appender_1 = closed(1).await?;
+    let appenders_256 = closed(256).await?;
+    let appenders_1000 = closed(1000).await?;
     tokio::time::sleep(PAUSE_AFTER_LOAD).await;
     let half = (appenders_256.per_second / 2.0) as u64;
     let (open, tail_lag) = bench.open(half, follower).await?;

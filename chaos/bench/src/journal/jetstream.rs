@@ -132,7 +132,9 @@ impl Connection {
         let mut socket = TcpStream::connect(("127.0.0.1", port)).await?;
         socket.set_nodelay(true)?;
         socket.write_all(format!("CONNECT {{\"verbose\":false}}\r\nSUB inbox.{number}.* 1\r\n").as_bytes()).await?;
-        let ((reader, writer), shared, mut tasks) = (socket.into_split(), Arc::<Shared>::default(), JoinSet::new());
+        let (reader, writer) = socket.into_split();
+        let shared = Arc::<Shared>::default();
+        let mut tasks = JoinSet::new();
         tasks.spawn(read(reader, shared.clone()));
         tasks.spawn(write(writer, shared.clone()));
         Ok(Connection { number, shared, _tasks: tasks })
@@ -163,7 +165,8 @@ async fn write(mut socket: OwnedWriteHalf, shared: Arc<Shared>) -> anyhow::Resul
 }
 
 async fn read(socket: OwnedReadHalf, shared: Arc<Shared>) -> anyhow::Result<()> {
-    let (mut socket, mut line) = (BufReader::with_capacity(64 << 10, socket), String::new());
+    let mut socket = BufReader::with_capacity(64 << 10, socket);
+    let mut line = String::new();
     while socket.read_line(&mut line).await? > 0 {
         let mut words = line.split_ascii_whitespace();
         match (words.next(), words.next(), words.next_back()) {

@@ -68,7 +68,8 @@ pub async fn closed<T: Target>(target: Arc<T>, appenders: usize, plan: &Plan) ->
     let counters = Arc::new(Counters::default());
     let workers: Vec<_> = (0..appenders)
         .map(|worker| {
-            let (target, counters) = (target.clone(), counters.clone());
+            let target = target.clone();
+            let counters = counters.clone();
             tokio::spawn(async move {
                 let mut before = Instant::now();
                 while !counters.over.load(Ordering::Relaxed) {
@@ -117,7 +118,9 @@ pub async fn open<T: Target>(target: Arc<T>, rate: u64, plan: &Plan) -> Load {
                     }
                     in_flight.fetch_add(1, Ordering::Relaxed);
                     let due = pace.due(number);
-                    let (target, counters, in_flight) = (target.clone(), counters.clone(), in_flight.clone());
+                    let target = target.clone();
+                    let counters = counters.clone();
+                    let in_flight = in_flight.clone();
                     tokio::spawn(async move {
                         let outcome = target.put(number as usize).await;
                         counters.count(due.elapsed(), outcome);
@@ -215,7 +218,8 @@ impl Counters {
     async fn watch(&self, plan: &Plan) -> Window {
         tokio::time::sleep(plan.warm_up).await;
         *self.latencies.lock() = Some(histogram());
-        let (client, servers) = (cpu_seconds(&[std::process::id()]), cpu_seconds(&plan.server_pids));
+        let client = cpu_seconds(&[std::process::id()]);
+        let servers = cpu_seconds(&plan.server_pids);
         let begun = Instant::now();
         self.measuring.store(true, Ordering::Relaxed);
         tokio::time::sleep(plan.duration).await;

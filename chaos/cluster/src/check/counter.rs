@@ -67,7 +67,9 @@ impl Counter {
     /// Spreads the writers over `journals`, which are clients of one journal. A writer pauses for `think_time` before
     /// each read.
     pub fn start(journals: &[Arc<dyn Journal>], think_time: Duration) -> Counter {
-        let (record, stop, mut writers) = (Arc::<Mutex<Record>>::default(), CancellationToken::new(), JoinSet::new());
+        let record = Arc::<Mutex<Record>>::default();
+        let stop = CancellationToken::new();
+        let mut writers = JoinSet::new();
         for (id, journal) in (FIRST_WRITER..FIRST_WRITER + WRITERS).zip(journals.iter().cycle()) {
             writers.spawn(Writer::new(id, journal.clone(), record.clone()).run(think_time, stop.clone()));
         }
@@ -99,7 +101,8 @@ impl Counter {
             std::mem::take(&mut *self.record.lock());
         ensure!(invalid.is_none(), "a valid condition was refused: {invalid:?}");
         history.appends.extend(ordinary.appends);
-        let (mut value, mut previous) = (0, Position::NONE);
+        let mut value = 0;
+        let mut previous = Position::NONE;
         for (position, payload) in &entries {
             if let Some((id, next)) = increment_of(payload) {
                 ensure!(next == value + 1, "the counter goes from {value} to {next} at position {position}");
@@ -174,14 +177,17 @@ impl Writer {
     /// Increments up to three times, without reading in between. After an unknown outcome, sends the same value again
     /// under the same condition, so that the counter shows it if both attempts are appended.
     async fn increment(&mut self, stop: &CancellationToken) {
-        let (mut at, mut value, mut appender) = (self.read_to, self.value + 1, None);
+        let mut at = self.read_to;
+        let mut value = self.value + 1;
+        let mut appender = None;
         while value <= self.value + 1 + u64::from(self.id % 3) && !stop.is_cancelled() {
             if appender.is_none() {
                 appender = self.journal.appender_at(at).await.ok();
             }
             let Some(stream) = &appender else { return };
             self.attempts += 1;
-            let (id, called) = (EntryId { appender: self.id, number: (value << 32) | self.attempts }, Instant::now());
+            let id = EntryId { appender: self.id, number: (value << 32) | self.attempts };
+            let called = Instant::now();
             self.record.lock().conditions.insert(id, at);
             let answer = stream.append(vec![Entry::new(id.payload(40))]).await.remove(0).await;
             let append = Append { id, called, answered: Instant::now(), outcome: outcome_of(answer.clone()) };

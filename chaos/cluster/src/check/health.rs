@@ -13,7 +13,8 @@ pub async fn check(admin: &Admin, addresses: &[String], voters: usize) -> anyhow
     let mut running: Vec<u64> = statuses.iter().map(|status| status.node_id).collect();
     running.sort_unstable();
     for status in &statuses {
-        let (name, members) = (&status.name, &status.members);
+        let name = &status.name;
+        let members = &status.members;
         ensure!(status.ready, "{name} is not ready: {:?}", status.troubles);
         ensure!(status.change.is_empty(), "{name} has a pending change: {}", status.change);
         let mut listed: Vec<u64> = members.iter().map(|member| member.node_id).collect();

@@ -96,7 +96,8 @@ impl Site {
         let home = self.dir.path().join(format!("{number}-{name}"));
         let machine = Machine::boot(name, addresses, home, self.dir.path()).await?;
         self.machines.borrow_mut().push(machine.clone());
-        let (link, pid) = (format!("machine{number}"), machine.pid());
+        let link = format!("machine{number}");
+        let pid = machine.pid();
         ip(&format!("ip link add name {link} up master bridge0 type veth peer name eth0 netns {pid}"))?;
         let addresses: String = addresses.iter().map(|at| format!("ip address add {at}/16 dev eth0; ")).collect();
         // With `arp_notify`, the others learn at once that an address has moved to a new machine.

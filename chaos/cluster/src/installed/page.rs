@@ -28,7 +28,9 @@ impl DocPage {
     }
 
     fn parse(path: &str, text: &str) -> DocPage {
-        let (mut blocks, mut heading, mut previous) = (Vec::new(), "", "");
+        let mut blocks = Vec::new();
+        let mut heading = "";
+        let mut previous = "";
         let mut lines = text.lines().peekable();
         while let Some(line) = lines.next() {
             let indent = &line[..line.len() - line.trim_start().len()];

@@ -100,7 +100,8 @@ pub struct History {
 impl History {
     /// Records a put before it is sent, and returns its number.
     pub fn send(&mut self, client: usize, key: usize) -> usize {
-        let (sent, floor) = (Instant::now(), self.newest);
+        let sent = Instant::now();
+        let floor = self.newest;
         self.puts.push(Put { client, key, sent, ended: sent, outcome: Outcome::Unknown, floor, revision: None });
         self.keys.entry(key).or_default().sent += 1;
         self.puts.len() - 1
@@ -196,7 +197,8 @@ impl History {
         self.violations.extend(wrong);
         let complete = self.watched.iter().copied().max().unwrap_or(i64::MAX);
         self.reads.retain(|read| read.revision > complete);
-        let (count, shown) = (self.violations.len(), &self.violations[..self.violations.len().min(SHOWN_MAX)]);
+        let count = self.violations.len();
+        let shown = &self.violations[..self.violations.len().min(SHOWN_MAX)];
         ensure!(count == 0, "{count} violations:\n{}", shown.join("\n"));
         ensure!(self.puts.iter().any(Put::is_acknowledged), "no put was acknowledged");
         Ok(())

@@ -167,7 +167,8 @@ impl Written {
     /// a rule: for example, if the server lacks an acknowledged put, or has it at another revision.
     pub async fn check(&self, server: &Server) -> anyhow::Result<()> {
         self.read_all(server).await?;
-        let (revision, history) = (self.revision(), &self.shared.history);
+        let revision = self.revision();
+        let history = &self.shared.history;
         let has_caught_up = async || {
             let history = history.lock();
             !history.violations.is_empty() || history.watched.iter().all(|watched| *watched >= revision)
@@ -233,7 +234,8 @@ impl Written {
 impl std::fmt::Display for Written {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let count = |outcome| self.shared.history.lock().puts.iter().filter(|put| put.outcome == outcome).count();
-        let (refused, unknown) = (count(Outcome::Refused), count(Outcome::Unknown));
+        let refused = count(Outcome::Refused);
+        let unknown = count(Outcome::Unknown);
         write!(f, "{} puts acknowledged, {refused} refused, {unknown} with an unknown outcome", self.acknowledged())
     }
 }
@@ -292,7 +294,8 @@ impl Shared {
 
     /// Watches all keys. Whenever the stream ends, resumes it at a random server.
     async fn watch(self: Arc<Self>, watcher: usize) {
-        let (servers, mut at) = (&self.workload.watchers, watcher);
+        let servers = &self.workload.watchers;
+        let mut at = watcher;
         loop {
             let start_revision = self.history.lock().watched[watcher] + 1;
             let create =

@@ -80,7 +80,8 @@ impl Adapters {
         let uploads = Uploads::default();
         let mut machines = Vec::new();
         for number in 0..profile.adapters {
-            let (name, host) = (format!("a{}", number + 1), Host(FIRST_HOST + number as u8));
+            let name = format!("a{}", number + 1);
+            let host = Host(FIRST_HOST + number as u8);
             machines.push(machine(&world, &history, &uploads, name, host, &mut rng));
         }
         let endpoints: Vec<Endpoint> = machines.iter().map(|machine| Endpoint::new(&net, machine)).collect();
@@ -139,7 +140,8 @@ impl Adapters {
     /// Adds a machine. Its adapter is not started, and its address is not added to the clients' endpoints.
     pub fn add(&mut self, name: &str) -> Arc<Machine> {
         let host = Host(FIRST_HOST + self.machines.len() as u8);
-        let (history, uploads) = (&self.history, &self.uploads);
+        let history = &self.history;
+        let uploads = &self.uploads;
         let machine = machine(&self.world, history, uploads, name.to_owned(), host, &mut self.rng);
         self.machines.push(machine.clone());
         tokio::spawn(record_states(vec![machine.clone()], self.history.clone()));
@@ -366,7 +368,8 @@ fn machine(
     } else {
         world.endpoints()
     };
-    let (bug, uploads) = (world.bug, uploads.clone());
+    let bug = world.bug;
+    let uploads = uploads.clone();
     let options = MachineOptions { name, host, endpoints, bug, uploads, clock: None, seed: rng.random() };
     Machine::new(options, &world.wire, &world.trace, history)
 }

@@ -138,7 +138,8 @@ impl Checker<'_> {
             moments.push((call.answered, true, at));
         }
         moments.sort_unstable();
-        let (mut newest, mut compacted) = (0, 0);
+        let mut newest = 0;
+        let mut compacted = 0;
         let mut by_process: BTreeMap<(usize, u32), i64> = BTreeMap::new();
         let mut floors = vec![(0, 0, 0); calls.len()];
         for (_, ended, at) in moments {

@@ -83,7 +83,8 @@ pub async fn two_uploaders(adapters: &mut Adapters, rng: &mut StdRng) -> anyhow:
     if rng.random_bool(0.3) {
         // Pause two adapters just after each has decided that a checkpoint is due, then release both at almost the same
         // time.
-        let (one, other) = (adapters.uploads.hold(Step::Begin), adapters.uploads.hold(Step::Begin));
+        let one = adapters.uploads.hold(Step::Begin);
+        let other = adapters.uploads.hold(Step::Begin);
         let one = write_until(&mut writer, one).await?;
         let other = write_until(&mut writer, other).await?;
         drop(one);
@@ -393,7 +394,8 @@ async fn cold_start(adapters: &mut Adapters) -> anyhow::Result<()> {
 /// The state that can be restored from one node alone: its newest checkpoint, plus the entries after that checkpoint.
 fn restored(groups: &Groups, journal: u64) -> anyhow::Result<State> {
     let group = groups.get(journal).map_err(|refusal| anyhow::anyhow!("{refusal}"))?;
-    let (held, start) = (groups.checkpoints_held(), group.progress().start);
+    let held = groups.checkpoints_held();
+    let start = group.progress().start;
     let newest = groups.with_catalogue(|catalogue| {
         let held = catalogue.checkpoints(journal).filter(|(id, _)| held.contains(id));
         held.filter_map(|(id, checkpoint)| Some((id, checkpoint.registered?))).last()
@@ -402,7 +404,9 @@ fn restored(groups: &Groups, journal: u64) -> anyhow::Result<State> {
         newest.with_context(|| format!("its journal begins at {start}, and it has no checkpoint"))?;
     ensure!(registered.position >= start, "its journal begins at {start}, after its checkpoint");
     let pieces = groups.get(id).map_err(|refusal| anyhow::anyhow!("{refusal}"))?;
-    let (mut decoder, mut restore, mut rows) = (Decoder::new()?, Restore::new(), Vec::new());
+    let mut decoder = Decoder::new()?;
+    let mut restore = Restore::new();
+    let mut rows = Vec::new();
     for (_, piece) in entries(&pieces, 1, registered.end)? {
         decoder.piece(&piece, &mut |item| {
             match item {
@@ -426,7 +430,9 @@ fn restored(groups: &Groups, journal: u64) -> anyhow::Result<State> {
 
 /// The entries that a node has in `[from, to)`.
 fn entries(group: &Group, from: u64, to: u64) -> anyhow::Result<Vec<(Position, Bytes)>> {
-    let (log, mut at, mut found) = (group.replica().log(), from, Vec::new());
+    let log = group.replica().log();
+    let mut at = from;
+    let mut found = Vec::new();
     while at < to {
         let entries = log.read_blocking(at, to, 1 << 20)?;
         at = entries.last().with_context(|| format!("there is no entry at {at}"))?.id.position + 1;

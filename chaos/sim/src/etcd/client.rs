@@ -136,7 +136,8 @@ impl Client {
         outcome: impl FnOnce(T) -> Outcome,
     ) -> Outcome {
         let machine = self.endpoints[self.at].machine.clone();
-        let (called, start) = (self.history.moment(), machine.starts());
+        let called = self.history.moment();
+        let start = machine.starts();
         let outcome = match timeout(CALL_TIMEOUT, call).await {
             Ok(Ok(response)) => outcome(response.into_inner()),
             Ok(Err(status)) => refused_or_unknown(&status),
@@ -189,7 +190,8 @@ impl Client {
     async fn change_two(&mut self, keys: u64) {
         let one = self.rng.random_range(0..keys);
         let other = (one + 1 + self.rng.random_range(0..keys - 1)) % keys;
-        let (one, other) = (key(one), key(other));
+        let one = key(one);
+        let other = key(other);
         let tag = self.tag();
         let known = |key: &Bytes| self.known.get(key).copied().unwrap_or(0);
         let compare = vec![compare_mod(&one, known(&one)), compare_mod(&other, known(&other))];

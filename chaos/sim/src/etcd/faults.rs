@@ -110,7 +110,9 @@ impl Faults {
     fn kill_uploader(&mut self, outage: Duration) {
         let step = *Step::ENDS.choose(&mut self.rng).expect("not empty");
         let end = *[End::Kill, End::KillEmpty, End::Power].choose(&mut self.rng).expect("not empty");
-        let (held, healing, machines) = (self.uploads.hold(step), self.healing.clone(), self.machines.clone());
+        let held = self.uploads.hold(step);
+        let healing = self.healing.clone();
+        let machines = self.machines.clone();
         let trace = self.world.trace.clone();
         self.outages.spawn(async move {
             let Some(Ok(held)) = healing.run_until_cancelled(held).await else { return };
@@ -136,7 +138,8 @@ impl Faults {
     }
 
     fn after(&mut self, outage: Duration, undo: impl FnOnce(&World) + Send + 'static) {
-        let (world, healing) = (self.world.clone(), self.healing.clone());
+        let world = self.world.clone();
+        let healing = self.healing.clone();
         self.outages.spawn(async move {
             healing.run_until_cancelled(sleep(outage)).await;
             undo(&world);

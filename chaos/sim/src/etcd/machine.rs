@@ -262,7 +262,8 @@ impl Machine {
 
     fn record_serving(&self, adapter: &Adapter, start: u32) {
         let mut state = self.state.lock();
-        let (wipes, journal) = (state.wipes, adapter.shared.replica.journal_key);
+        let wipes = state.wipes;
+        let journal = adapter.shared.replica.journal_key;
         state.apply_status = Some(adapter.apply_status());
         state.served.push(Serving { start, wipes, journal, apply_status: adapter.apply_status() });
         if self.bug == Some(PlantedBug::KeptDeleted) {
@@ -363,7 +364,9 @@ impl Machine {
         let url: Url = config.listen_client[0].clone();
         let listeners = vec![ClientListener::given(connections, url)];
         let rng = Mutex::new(StdRng::seed_from_u64(seed));
-        let (name, history, bug) = (format!("{}/{starts}", self.name), self.history.clone(), self.bug);
+        let name = format!("{}/{starts}", self.name);
+        let history = self.history.clone();
+        let bug = self.bug;
         let uploads = self.uploads.clone();
         let began = Instant::now();
         let env = Env {

@@ -232,7 +232,9 @@ impl Journal for PiecesProbe {
     }
 
     async fn appender(&self) -> Result<Box<dyn Appender>, Error> {
-        let (appender, adapter, uploads) = (self.journal.appender().await?, self.adapter.clone(), self.uploads.clone());
+        let appender = self.journal.appender().await?;
+        let adapter = self.adapter.clone();
+        let uploads = self.uploads.clone();
         Ok(Box::new(UploadProbe { appender, adapter, uploads, sent: AtomicU32::new(0) }))
     }
 
@@ -266,7 +268,8 @@ impl Appender for UploadProbe {
             self.uploads.pass(&self.adapter, Step::Piece(self.sent.fetch_add(1, Ordering::Relaxed))).await;
             tickets.extend(self.appender.append(vec![piece]).await);
             if let Some(last) = tickets.pop_if(|_| is_last) {
-                let (appended, (answer, ticket)) = (last.await, Ticket::new());
+                let appended = last.await;
+                let (answer, ticket) = Ticket::new();
                 if appended.is_ok() {
                     self.uploads.pass(&self.adapter, Step::Written).await;
                 }
@@ -321,7 +324,8 @@ impl EntryChecks {
             // this process received none of its own entries, because renewals may have been lost during such a gap.
             let times = || state.own_received_at.iter().copied().chain([now]);
             let gaps = times().zip(times().skip(1)).filter(|(from, to)| *to - *from > CLOCK_GAP_MAX);
-            let (mut counted, mut resumed) = (now - since, None);
+            let mut counted = now - since;
+            let mut resumed = None;
             for (from, to) in gaps {
                 counted = counted.saturating_sub(to.saturating_duration_since(from.max(since)));
                 resumed = Some(to);

@@ -76,9 +76,11 @@ pub fn run(args: Args) -> anyhow::Result<()> {
 
 async fn check(Args { tier, data_dir, duration, divide_by, journal }: Args) -> anyhow::Result<()> {
     let part = if divide_by > 1 { format!("1/{divide_by} of ") } else { String::new() };
-    let (title, tier) = (format!("{part}the tier {}", tier.name), divided(tier, divide_by));
+    let title = format!("{part}the tier {}", tier.name);
+    let tier = divided(tier, divide_by);
     let journal = JournalConfig { name: JOURNAL.parse()?, ..journal.journal()? };
-    let (cluster, name) = (connect(&journal)?, journal.name.clone());
+    let cluster = connect(&journal)?;
+    let name = journal.name.clone();
     // The watchers' connections have both their ends in this process.
     let _ = rlimit::increase_nofile_limit(u64::MAX);
 
@@ -93,7 +95,8 @@ async fn check(Args { tier, data_dir, duration, divide_by, journal }: Args) -> a
     let mut running = None;
     let faults = unless_stopped(async {
         let adapter = running.insert(Adapter::start(config).await.map_err(End::into_error)?);
-        let (shared, address) = (adapter.shared.clone(), adapter.addresses.concat());
+        let shared = adapter.shared.clone();
+        let address = adapter.addresses.concat();
         let trial = Trial { tier: &tier, shared: &shared, address: &address, dir: work.path(), duration };
         tokio::select! {
             faults = trial.run() => faults,
@@ -169,7 +172,8 @@ async fn refuse_use(cluster: &Cluster, scratch: &JournalName) -> anyhow::Result<
 
 /// Prints the sizes of memory, tmpfs and disks, and returns those that are too small.
 async fn check_hardware(tier: &Tier, cluster: &Cluster, dir: &Path) -> anyhow::Result<Vec<String>> {
-    let (memory, store) = (config::machine_memory().map(|bytes| bytes as u64), store_space::measure(dir)?.total);
+    let memory = config::machine_memory().map(|bytes| bytes as u64);
+    let store = store_space::measure(dir)?.total;
     println!("Memory: {}. File system of the store: {}.", memory.map_or("unknown".into(), size), size(store));
     let mut disks = free_disks(cluster).await?;
     for _ in 0..FREE_WAIT_S {

@@ -123,7 +123,8 @@ impl Trial<'_> {
     /// many versions as the tier writes between two compactions.
     async fn fill(&self, kv: &KvClient<Channel>) -> anyhow::Result<i64> {
         let Tier { bytes, objects, writes_per_second, .. } = *self.tier;
-        let (versions, began) = (bytes.div_ceil(VERSION_BYTES), Instant::now());
+        let versions = bytes.div_ceil(VERSION_BYTES);
+        let began = Instant::now();
         let dropped = versions.min(objects + writes_per_second * COMPACT_EVERY.as_secs());
         println!("Filling {} with {objects} objects of 1 KiB and their history.", size(bytes));
         let mut line = Line::new("filled", bytes);
@@ -139,10 +140,12 @@ impl Trial<'_> {
 
     /// Writes these versions, going round the objects. Returns the last revision.
     async fn write(&self, kv: &KvClient<Channel>, versions: Range<u64>, line: &mut Line) -> anyhow::Result<i64> {
-        let (objects, end) = (self.tier.objects, versions.end);
+        let objects = self.tier.objects;
+        let end = versions.end;
         let put = |version: u64| {
             // Two partitions, because each has the tier's bytes as its quota, and the load must find neither full.
-            let (object, is_first) = (version % objects, version < objects);
+            let object = version % objects;
+            let is_first = version < objects;
             let key = format!("/registry/{}/check/{object:09}", ["pods", "jobs"][object as usize % 2]).into();
             // A put with `ignore_value` stores a whole version, but its entry in the journal is tiny.
             let value = if is_first { etcd_load::value(&mut rand::rng(), OBJECT_BYTES) } else { Vec::new() };
@@ -154,7 +157,8 @@ impl Trial<'_> {
             send(kv.clone(), TxnRequest { success, ..Default::default() })
         });
         let calls = if end <= objects { FILL_CALLS } else { HISTORY_CALLS };
-        let (mut answers, mut last) = (futures::stream::iter(txns).buffer_unordered(calls), 0);
+        let mut answers = futures::stream::iter(txns).buffer_unordered(calls);
+        let mut last = 0;
         while let Some(revision) = answers.next().await {
             last = last.max(revision?);
             line.show(0, self.shared.replica.view.logical_bytes());
@@ -184,7 +188,9 @@ impl Trial<'_> {
 
     /// Compacts, writes a checkpoint, and waits for the rest of the duration.
     async fn upkeep(&self, mut kv: KvClient<Channel>, revision: i64) -> anyhow::Result<()> {
-        let (began, metrics, checkpoints) = (Instant::now(), &self.shared.metrics, &self.shared.replica.checkpoints);
+        let began = Instant::now();
+        let metrics = &self.shared.metrics;
+        let checkpoints = &self.shared.replica.checkpoints;
         println!("Compacting under load.");
         kv.compact(CompactionRequest { revision, physical: false }).await.context("the compaction was refused")?;
         let dropped = self.tier.writes_per_second * COMPACT_EVERY.as_secs() * VERSION_BYTES;

@@ -47,7 +47,8 @@ async fn a_cluster_heals_without_a_command() {
     let duration = Duration::from_secs(setting("SOAK_HEALING_SECONDS").unwrap_or(3600));
     let seed = setting("SOAK_SEED").unwrap_or_else(rand::random);
     println!("    SOAK_SEED={seed}");
-    let (extra_nodes, flags) = (ZONES.len() - VOTERS, NODE_FLAGS.map(String::from).into());
+    let extra_nodes = ZONES.len() - VOTERS;
+    let flags = NODE_FLAGS.map(String::from).into();
     let options = Options { extra_nodes, links: true, flags, timers: Timers::Production, ..Options::default() };
     let deployment = Deployment::separate(ADAPTERS).nodes(options).flags([ADAPTER_FLAG]).start().await.unwrap();
     let cluster = deployment.cluster();
@@ -55,9 +56,12 @@ async fn a_cluster_heals_without_a_command() {
     let mut archiver = start_archiver(&deployment);
     let workload =
         Workload { pause: WRITE_EVERY, timeout: PATIENCE, value_bytes: 200, is_recovered: true, ..Workload::default() };
-    let (recorder, mut random) = (Recorder::start(&deployment, workload), StdRng::seed_from_u64(seed));
+    let recorder = Recorder::start(&deployment, workload);
+    let mut random = StdRng::seed_from_u64(seed);
 
-    let (began, mut rounds, mut faults) = (Instant::now(), 0, Vec::new());
+    let began = Instant::now();
+    let mut rounds = 0;
+    let mut faults = Vec::new();
     wait_healed(&deployment, &archiver).await;
     while began.elapsed() < duration {
         if faults.is_empty() {
@@ -82,7 +86,8 @@ async fn a_cluster_heals_without_a_command() {
     let logs: String = cluster.nodes().iter().map(|node| std::fs::read_to_string(node.log()).unwrap()).collect();
     let steps = logs.lines().filter(|line| line.contains("exchange step taken"));
     let count = |kind| steps.clone().filter(|line| line.contains(kind)).count();
-    let (exchanges, admissions) = (count("exchange: "), count("admit: "));
+    let exchanges = count("exchange: ");
+    let admissions = count("admit: ");
     println!("    {:.0?}: {rounds} rounds, {exchanges} exchanges, {admissions} admissions", began.elapsed());
     println!("    {written}; none is lost");
     assert_no_panic(&deployment);
@@ -195,7 +200,8 @@ fn restart_nodes(cluster: &Cluster) {
 
 /// Waits until the cluster is healthy, and every adapter is ready and answers a linearizable read.
 async fn wait_healed(deployment: &Deployment, archiver: &Running) {
-    let (cluster, deadline) = (deployment.cluster(), Instant::now() + HEALS_WITHIN);
+    let cluster = deployment.cluster();
+    let deadline = Instant::now() + HEALS_WITHIN;
     let check = async || {
         health::check(&cluster.client()?.admin(), &addresses(cluster), VOTERS).await?;
         for adapter in deployment.iter() {

@@ -66,7 +66,8 @@ async fn random_faults_lose_no_write_and_skip_no_event() {
 
     let mut random = StdRng::seed_from_u64(seed);
     let began = Instant::now();
-    let (mut rounds, mut injected) = (0, 0);
+    let mut rounds = 0;
+    let mut injected = 0;
     while began.elapsed() < duration {
         rounds += 1;
         println!("    round {rounds}, after {:.0?}", began.elapsed());

@@ -17,9 +17,10 @@ pub struct Programs(Vec<(&'static str, PathBuf)>);
 impl Programs {
     /// Reports a skipped test if one cannot be installed.
     pub fn install() -> Option<Programs> {
-        let (stock, etcdctl) = (stock("3.6")?, peer("etcdctl")?);
-        let (apiserver, prometheus) =
-            (installed(".ci/peers/conda", &["kube-apiserver"])?, installed(".ci/peers/prometheus", &[])?);
+        let stock = stock("3.6")?;
+        let etcdctl = peer("etcdctl")?;
+        let apiserver = installed(".ci/peers/conda", &["kube-apiserver"])?;
+        let prometheus = installed(".ci/peers/prometheus", &[])?;
         Some(Programs(vec![
             ("etcd", stock.etcd),
             ("etcdutl", stock.etcdutl),
@@ -59,7 +60,11 @@ pub struct ControlPlane {
 
 impl ControlPlane {
     pub async fn start(site: &Site, programs: &Programs) -> ControlPlane {
-        let (hosts, servers, machines, kubelets, stock_image) = Default::default();
+        let hosts = Default::default();
+        let servers = Default::default();
+        let machines = Default::default();
+        let kubelets = Default::default();
+        let stock_image = Default::default();
         let mut cluster = ControlPlane { hosts, servers, stock_image, machines, kubelets };
         for index in 0..3 {
             let machine = boot(site, index).await;
@@ -146,7 +151,8 @@ async fn boot(site: &Site, index: usize) -> Machine {
 /// Lets the real kubeadm write etcd's certificates and manifest. The members form their cluster at once instead of
 /// joining it, because `kubeadm join` needs an API server.
 fn kubeadm(machine: &Machine) -> String {
-    let (name, address) = (machine.name(), machine.address());
+    let name = machine.name();
+    let address = machine.address();
     let cluster = [1, 2, 3].map(|number| format!("cp{number}=https://10.0.0.1{number}:2380")).join(",");
     format!(
         r#"mount --mkdir --bind /mnt/programs /opt/programs

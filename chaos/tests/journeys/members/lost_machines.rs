@@ -24,9 +24,12 @@ impl Journey {
 
     /// `cp1` is stopped while the others acknowledge writes, and then their machines are lost.
     pub(super) async fn lose_the_majority(&mut self, site: &Site) {
-        let (lost_majority, cluster) = (page("lost-majority"), &self.cluster);
-        let (survivor, operator) = (&cluster.hosts[0], self.operator.after("unset JOURNAL_ENDPOINTS"));
-        let (look, give_up) = (lost_majority.block(HEADING, "recover\n"), lost_majority.block(HEADING, "--gone"));
+        let lost_majority = page("lost-majority");
+        let cluster = &self.cluster;
+        let survivor = &cluster.hosts[0];
+        let operator = self.operator.after("unset JOURNAL_ENDPOINTS");
+        let look = lost_majority.block(HEADING, "recover\n");
+        let give_up = lost_majority.block(HEADING, "--gone");
         // A member holds every write that it has acknowledged.
         let held = ControlPlane::record_through(&cluster.servers[..1]).await.end().await;
         survivor.run(&page("drop-in").block("Replace a member", "while pgrep")).await.unwrap();

@@ -76,7 +76,8 @@ impl Journey {
 
     /// A real Prometheus gets the page's jobs and the shipped rules.
     async fn scrape_the_metrics(&self) {
-        let (alerts, operator) = (page("alerts"), &self.operator);
+        let alerts = page("alerts");
+        let operator = &self.operator;
         let jobs = alerts.block("Members", "scrape_configs");
         let prometheus = format!(
             "cat >prometheus.yaml <<END
@@ -105,7 +106,8 @@ exec prometheus --config.file prometheus.yaml --storage.tsdb.path /tmp/prometheu
         let unexpected = r#"ALERTS{alertname=~"Journal.*|Archive.*", alertname!~"JournalDisk.*|JournalLeaderChanges"}"#;
         has_result(&format!("absent({unexpected})")).await;
 
-        let (frozen, children) = (&self.cluster.hosts[2], "$(pgrep -x 'etcd-node|etcd-archiver')");
+        let frozen = &self.cluster.hosts[2];
+        let children = "$(pgrep -x 'etcd-node|etcd-archiver')";
         frozen.run(&format!("kill -STOP {children}")).await.unwrap();
         has_result(r#"count(ALERTS{alertname=~"JournalNodeDown|ArchiverDown", instance="10.0.0.13:2381"}) == 2"#).await;
         frozen.run(&format!("kill -CONT {children}")).await.unwrap();
@@ -185,7 +187,8 @@ exec prometheus --config.file prometheus.yaml --storage.tsdb.path /tmp/prometheu
 
 /// Installs the program on a member's machine, and returns a shell for its commands.
 async fn set_up(host: &Shell) -> Shell {
-    let (drop_in, host) = (page("drop-in"), host.replacing("/path/to/journal-0.1.0-linux-amd64", RELEASE));
+    let drop_in = page("drop-in");
+    let host = host.replacing("/path/to/journal-0.1.0-linux-amd64", RELEASE);
     host.run(&drop_in.block("Set up your shell", "install ")).await.unwrap();
     host.after(&drop_in.block("Set up your shell", "export "))
 }

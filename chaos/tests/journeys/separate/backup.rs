@@ -52,7 +52,8 @@ impl Journey {
         let shell = self.operator.after(&format!("MOMENT='{}'", moment.trim()));
         self.start_api_servers().await;
         self.stop_api_servers().await;
-        let (later, last) = (self.written.pop().unwrap(), self.mark('c').await);
+        let later = self.written.pop().unwrap();
+        let last = self.mark('c').await;
         self.wait_archived(last).await;
 
         let serving = shell.spawn(&self.backup.block("Look at an earlier moment", "archive serve")).unwrap();

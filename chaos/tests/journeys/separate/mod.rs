@@ -92,9 +92,11 @@ impl Journey {
             machine
         };
         let own = boot("own", &["10.0.0.21"]).await;
-        let (mut servers, mut hosts) = (Vec::new(), Vec::new());
+        let mut servers = Vec::new();
+        let mut hosts = Vec::new();
         for (number, node) in [(1, "a"), (2, "b"), (3, "c")] {
-            let (name, address) = (format!("cp{number}"), format!("10.0.0.1{number}"));
+            let name = format!("cp{number}");
+            let address = format!("10.0.0.1{number}");
             let machine = boot(&name, &[&address, &format!("10.0.0.{number}")]).await;
             let [ca, cert, key] = ["ca.crt", "tls.crt", "tls.key"]
                 .map(|file| machine.path(&format!("/etc/kubernetes/pki/etcd-adapter/{file}")));
@@ -112,7 +114,9 @@ impl Journey {
             }));
         }
         let [install, backup, upgrade, lost_majority] = ["install", "backup", "upgrade", "lost-majority"].map(page);
-        let (api_servers, written, operator) = (None, Vec::new(), set_up(&own.shell(), &backup));
+        let api_servers = None;
+        let written = Vec::new();
+        let operator = set_up(&own.shell(), &backup);
         let _site = site;
         Some(Journey {
             api_servers,
@@ -187,7 +191,8 @@ impl Journey {
 
     /// Writes a mark through the first server, and returns its revision.
     async fn mark(&self, letter: char) -> i64 {
-        let (mut client, mut revision) = (self.servers[0].client(), None);
+        let mut client = self.servers[0].client();
+        let mut revision = None;
         let put = async || {
             revision = client.put(&format!("{MARKS}{letter}"), "x").await.ok();
             revision.is_some()

@@ -28,7 +28,8 @@ async fn each_port_admits_what_security_md_says() {
     journey.back_up().await;
     operator.run("journal create events --policy free").await.unwrap();
 
-    let (host, own) = (&journey.hosts[0], journey.own.shell());
+    let host = &journey.hosts[0];
+    let own = journey.own.shell();
     let tool = |port, command| Caller(port, operator.clone(), for_each(command));
     let restart = |port, shell: &super::Shell, setting: &str, file: &str, service: &str| {
         Caller(port, shell.clone(), format!("echo {setting} >>{file}; systemctl restart --no-block {service}"))

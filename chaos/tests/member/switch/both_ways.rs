@@ -169,7 +169,8 @@ async fn a_member_with_a_disk_80_percent_full_switches() {
     }
     let Some(setup) = setup("3.6", 3) else { return };
     let members = setup.below(&std::env::temp_dir()).prepare().await.unwrap();
-    let (image, disk) = (members.dir().join("image"), Mounted(members[2].data_dir()));
+    let image = members.dir().join("image");
+    let disk = Mounted(members[2].data_dir());
     std::fs::create_dir_all(&disk.0).unwrap();
     // Both the image and the ballast in it are sparse, so they take almost no space on the real disk.
     let script = r#"truncate -s 20G "$0" && mkfs.ext4 -q -m 0 -i 16777216 -J size=4 "$0" && mount -o loop "$0" "$1" &&

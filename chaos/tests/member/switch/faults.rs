@@ -37,7 +37,8 @@ async fn kill_at_each_step(kill: Kill) {
     let Some(members) = three(1).await else { return };
     let mut to_journal: Vec<_> = STEPS.into_iter().filter(|step| *step != "releasing").collect();
     let mut to_etcd: Vec<_> = STEPS.into_iter().filter(|step| !step.starts_with("import")).collect();
-    let (mut engine, mut written) = (Engine::Etcd, Vec::new());
+    let mut engine = Engine::Etcd;
+    let mut written = Vec::new();
     while !to_journal.is_empty() || !to_etcd.is_empty() {
         let to = other(engine);
         let steps = if to == Engine::Etcd { &mut to_etcd } else { &mut to_journal };
@@ -195,7 +196,8 @@ async fn an_undecided_survivor_is_restored_from_its_database() {
         if to == Engine::Etcd {
             switch(&members, Engine::Journal).await;
         }
-        let (survivor, written) = (&members[0], members.record().check(&members).await.unwrap());
+        let survivor = &members[0];
+        let written = members.record().check(&members).await.unwrap();
         two_have_checked(&members, to).await;
         survivor.kill9();
         members[1..].iter().for_each(|lost| lost.wipe().unwrap());

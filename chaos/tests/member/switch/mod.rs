@@ -84,7 +84,8 @@ fn wrap(member: &Member, program: &str, script: &str) {
     let path = member.bin().join(program);
     let real = std::fs::read_link(&path).unwrap();
     std::fs::remove_file(&path).unwrap();
-    let (real, home) = (real.display(), member.home().display());
+    let real = real.display();
+    let home = member.home().display();
     std::fs::write(&path, format!("#!/bin/sh\nreal='{real}' home='{home}'\n{script}\n")).unwrap();
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).unwrap();
 }

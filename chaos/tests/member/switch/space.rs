@@ -21,7 +21,8 @@ impl Disk {
 
     /// The shell command that leaves this many MiB free. It tries again if the files have grown meanwhile.
     fn leaving(&self, mebibytes: u64) -> String {
-        let (at, free) = (self.0.display(), mebibytes << 10);
+        let at = self.0.display();
+        let free = mebibytes << 10;
         let shrink = format!("mount -o remount,size=$(($(df -k --output=used '{at}' | tail -n 1) + {free}))k '{at}'");
         format!("for _ in $(seq 100); do {shrink} && exit; done; false")
     }
@@ -48,7 +49,8 @@ async fn a_switch_commits_only_if_the_journal_has_room_to_run() {
     let at_stop = member.home().join("at-stop");
     wrap(member, "etcd.stock", r#""$real" & trap 'kill $!; wait $!; sh "$home/at-stop"; exit 0' TERM; wait $!"#);
     member.replace(Program::Stock).await.unwrap();
-    let (writer, mut log) = (members.record(), Log::from_now(member));
+    let writer = members.record();
+    let mut log = Log::from_now(member);
 
     // There is room for the copies of the data, but not for the adapter's reserve beside them.
     member.replace(Program::Ours).await.unwrap();

@@ -64,8 +64,10 @@ async fn a_member_added_just_before_the_stop_aborts_the_switch() {
 async fn the_way_back_waits_until_stock_etcd_would_serve() {
     let Some(setup) = setup("3.6", 1) else { return };
     let members = setup.start().await.unwrap();
-    let (member, writer) = (&members[0], members.record());
-    let (stock, away) = (member.bin().join("etcd.stock"), member.bin().join("away"));
+    let member = &members[0];
+    let writer = members.record();
+    let stock = member.bin().join("etcd.stock");
+    let away = member.bin().join("away");
     std::fs::rename(&stock, &away).unwrap();
     std::os::unix::fs::symlink(member.bin().join("etcd"), &stock).unwrap();
     member.set_flag("election-timeout", "1000");
@@ -86,7 +88,8 @@ async fn the_way_back_waits_until_stock_etcd_would_serve() {
 async fn the_way_in_waits_for_v2_to_end_and_for_a_way_back() {
     let (Some(setup), Some(newer)) = (setup("3.5", 1), stock("3.6")) else { return };
     let members = setup.flags(["--enable-v2=true"]).start_as(Program::Stock).await.unwrap();
-    let (member, writer) = (&members[0], members.record());
+    let member = &members[0];
+    let writer = members.record();
     let mut log = Log::from_now(member);
     member.replace(Program::Ours).await.unwrap();
     wait_reason(member, "remove --enable-v2").await;
@@ -118,7 +121,8 @@ async fn a_directory_from_before_the_switch_says_what_to_do() {
     begin_switch(&members, Engine::Journal).await;
     wait_engine(&members, Engine::Journal).await;
     members[0].kill9();
-    let (data, newer) = (members[0].data_dir(), members.dir().join("newer"));
+    let data = members[0].data_dir();
+    let newer = members.dir().join("newer");
     std::fs::rename(&data, &newer).unwrap();
     std::fs::rename(newer.join("member/etcd-before"), &data).unwrap();
     members[0].start().unwrap();

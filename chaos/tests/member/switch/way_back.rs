@@ -11,7 +11,8 @@ use super::{begin_switch, setup, wait_engine, wait_reason, wrap};
 async fn the_journal_is_kept_until_a_checked_database_has_served() {
     let Some(setup) = setup("3.6", 1) else { return };
     let members = setup.start().await.unwrap();
-    let (member, mut client) = (&members[0], members.client(0));
+    let member = &members[0];
+    let mut client = members.client(0);
     for key in ["deleted", "overwritten", "overwritten"] {
         client.put(key, "precious").await.unwrap();
     }
@@ -38,7 +39,8 @@ async fn the_journal_is_kept_until_a_checked_database_has_served() {
     // Neither another start nor a takeover deletes anything.
     member.start_as(Program::Ours).unwrap();
     assert!(!member.wait_end().await.unwrap().success());
-    let (stock, away) = (member.bin().join("etcd.stock"), member.bin().join("away"));
+    let stock = member.bin().join("etcd.stock");
+    let away = member.bin().join("away");
     std::fs::rename(&stock, &away).unwrap();
     begin_switch(&members, Engine::Journal).await;
     assert!(!member.wait_end().await.unwrap().success());

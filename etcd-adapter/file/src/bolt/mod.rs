@@ -62,7 +62,8 @@ impl Meta {
     }
 
     fn decode(bytes: &[u8; META]) -> Option<Meta> {
-        let (short, long) = (|at| u32_at(bytes, at), |at| u64_at(bytes, at));
+        let short = |at| u32_at(bytes, at);
+        let long = |at| u64_at(bytes, at);
         let valid = short(0)? == MAGIC && short(4)? == VERSION && long(META - 8)? == fnv(&bytes[..META - 8]);
         valid.then_some(Meta {
             page_bytes: short(8)?,

@@ -133,7 +133,8 @@ impl<F: Read + Seek> Database<F> {
 impl Page {
     fn parse(bytes: Bytes) -> Result<Page, &'static str> {
         let kind = u32_at(&bytes, 8).ok_or("it is too short")?;
-        let (kind, count) = (kind as u16, (kind >> 16) as usize);
+        let count = (kind >> 16) as usize;
+        let kind = kind as u16;
         if kind != LEAF && kind != BRANCH {
             return Err("it is neither a leaf nor a branch");
         }
@@ -149,8 +150,12 @@ impl Page {
 
     fn item(&self, element: usize) -> Option<Item> {
         let number = |n: usize| u32_at(&self.bytes, HEADER + ELEMENT * element + 4 * n);
-        let (flags, offset, key, value) = (number(0)?, number(1)?, number(2)?, number(3)?);
-        let (value_at, is_bucket) = (offset.checked_add(key)?, flags & IS_BUCKET != 0);
+        let flags = number(0)?;
+        let offset = number(1)?;
+        let key = number(2)?;
+        let value = number(3)?;
+        let value_at = offset.checked_add(key)?;
+        let is_bucket = flags & IS_BUCKET != 0;
         Some(Item { key: self.slice(element, offset, key)?, value: self.slice(element, value_at, value)?, is_bucket })
     }
 

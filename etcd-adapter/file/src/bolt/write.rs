@@ -186,7 +186,8 @@ impl Page {
     /// reuse. Returns the page's first key and its number.
     fn write(&mut self, kind: u16, next: &mut u64, out: &mut Vec<u8>) -> (Vec<u8>, u64) {
         let first = self.elements.first().map_or(0, |element| element.key);
-        let (key, number) = (self.data[..first].to_vec(), *next);
+        let key = self.data[..first].to_vec();
+        let number = *next;
         let bytes = HEADER + ELEMENT * self.elements.len() + self.data.len();
         let end = out.len() + pages(bytes) as usize * PAGE_BYTES;
         *next += pages(bytes);
@@ -199,7 +200,9 @@ impl Page {
         put_header(number, kind, self.elements.len() as u16, overflow, out);
         let mut offset = ELEMENT * self.elements.len();
         for Element { key, value, flags_or_child } in self.elements.drain(..) {
-            let (at, key_length, value_length) = (offset as u32, key as u32, value as u32);
+            let at = offset as u32;
+            let key_length = key as u32;
+            let value_length = value as u32;
             let words = match kind {
                 BRANCH => [at, key_length, flags_or_child as u32, (flags_or_child >> 32) as u32],
                 _ => [flags_or_child as u32, at, key_length, value_length],

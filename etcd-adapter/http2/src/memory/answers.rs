@@ -130,7 +130,8 @@ impl Lane {
     /// Whether a response is within the fair share of its connection. This is always true if the connection holds no
     /// other response, or if the response is alone in its lane.
     fn is_fair(&self, bytes: usize, own: usize, paid: usize) -> bool {
-        let (others, of_connection) = (self.held - own, paid.saturating_sub(own));
+        let others = self.held - own;
+        let of_connection = paid.saturating_sub(own);
         others == 0 || of_connection == 0 || of_connection + bytes <= self.bytes_max.saturating_sub(others) / 2
     }
 

@@ -78,12 +78,14 @@ impl Claim {
     /// Waits for the memory that was refused, until the deadline.
     pub async fn wait(&mut self, until: Instant) -> Result<(), NoMemory> {
         let Some(answers) = self.answers.clone() else { return Ok(()) };
-        let (bytes, bytes_max) = (self.bytes, answers.answer_max());
+        let bytes = self.bytes;
+        let bytes_max = answers.answer_max();
         if bytes > bytes_max {
             return Err(NoMemory::TooLarge { bytes, bytes_max });
         }
         let sending = self.sending.get_or_insert_default().clone();
-        let (ticket, wake) = (answers.ticket(), Arc::new(Notify::new()));
+        let ticket = answers.ticket();
+        let wake = Arc::new(Notify::new());
         let payer = PAYER.try_with(Clone::clone).ok();
         let _guard = QueueGuard(&answers, ticket, payer.as_ref());
         loop {
@@ -215,7 +217,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_unread_answer_is_dropped_once_others_wait() {
         let budget = AnswerMemory::new(4 * MIB);
-        let (idle, quick) = (held(&budget, MIB), held(&budget, MIB));
+        let idle = held(&budget, MIB);
+        let quick = held(&budget, MIB);
         tokio::time::sleep(10 * READ_TIMEOUT).await;
         assert!(!idle.sending().is_lost(), "no answer waits");
         quick.sending().sent(MIB);
@@ -233,7 +236,8 @@ mod tests {
     async fn a_waiter_that_is_not_polled_does_not_block_others() {
         let budget = AnswerMemory::new(4 * MIB);
         let first = held(&budget, 3 * MIB);
-        let (mut absent, mut other) = (budget.claim(), budget.claim());
+        let mut absent = budget.claim();
+        let mut other = budget.claim();
         assert!(!absent.grow(2 * MIB) && !other.grow(2 * MIB));
         let mut never_polled_again = Box::pin(absent.wait(Instant::now() + 10 * READ_TIMEOUT));
         assert!(futures::poll!(&mut never_polled_again).is_pending());
@@ -248,7 +252,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn unread_answers_block_only_their_own_connection() {
         let answers = AnswerMemory::new(40 * MIB);
-        let (greedy, other) = (Payer::default(), Payer::default());
+        let greedy = Payer::default();
+        let other = Payer::default();
         let mut unread: Vec<_> = std::iter::from_fn(|| held_of(&greedy, &answers, MIB)).collect();
         assert!((8..16).contains(&unread.len()), "{} of 30", unread.len());
         let mut claim = answers.claim();
@@ -268,9 +273,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_large_answer_goes_before_later_ones_of_its_connection() {
         let answers = AnswerMemory::new(40 * MIB);
-        let (busy, other) = (Payer::default(), Payer::default());
+        let busy = Payer::default();
+        let other = Payer::default();
         let hold = |payer: &Payer, bytes: usize| held_of(payer, &answers, bytes);
-        let (before, _others) = (hold(&busy, MIB).unwrap(), hold(&other, MIB).unwrap());
+        let before = hold(&busy, MIB).unwrap();
+        let _others = hold(&other, MIB).unwrap();
         let _small = hold(&busy, 64 * KIB).unwrap();
         let mut large = answers.claim();
         assert!(!PAYER.sync_scope(busy.clone(), || large.grow(20 * MIB)));
@@ -286,7 +293,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_wait_for_the_fair_share_drops_only_own_unread_answers() {
         let answers = AnswerMemory::new(40 * MIB);
-        let (busy, other) = (Payer::default(), Payer::default());
+        let busy = Payer::default();
+        let other = Payer::default();
         let own = held_of(&busy, &answers, 12 * MIB).unwrap();
         let idle = held_of(&other, &answers, MIB).unwrap();
         tokio::time::sleep(2 * READ_TIMEOUT).await;

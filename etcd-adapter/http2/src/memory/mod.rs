@@ -60,7 +60,8 @@ pub struct Budget {
 impl Budget {
     pub fn new(bytes_max: usize) -> Budget {
         let quarter = bytes_max / 4;
-        let (connections, watches) = (Pool::new(quarter), Pool::new(quarter));
+        let connections = Pool::new(quarter);
+        let watches = Pool::new(quarter);
         Budget {
             tenants: Arc::new(Tenants::new(&connections, &watches)),
             requests: RequestMemory::new(connections.clone()),

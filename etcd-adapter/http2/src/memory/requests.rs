@@ -114,7 +114,8 @@ impl State {
             let after_last = (Bound::Excluded((self.last.clone(), usize::MAX, u64::MAX)), Bound::Unbounded);
             let next = self.queue.range(after_last).next().or(self.queue.first_key_value());
             let Some((place, signal)) = next.map(|(place, signal)| (place.clone(), signal.clone())) else { return };
-            let (held, bytes) = (self.held.bytes(), place.1);
+            let held = self.held.bytes();
+            let bytes = place.1;
             if held > 0 && held + bytes > self.bytes_max {
                 return;
             }
@@ -143,8 +144,10 @@ impl RequestMemory {
 
     /// The charges of a new connection from this address.
     pub fn charges(&self, address: Address) -> Charges {
-        let (buffers, kept) = (AtomicUsize::new(0), AtomicUsize::new(0));
-        let (counted, rank) = (Mutex::new(0), OnceLock::new());
+        let buffers = AtomicUsize::new(0);
+        let kept = AtomicUsize::new(0);
+        let counted = Mutex::new(0);
+        let rank = OnceLock::new();
         Charges(Arc::new(Connection { memory: self.clone(), address, buffers, kept, counted, rank }))
     }
 
@@ -250,7 +253,8 @@ impl Charges {
 
     /// The charge of a new call. `transport` is woken if the call is evicted, and must then end the call.
     pub fn begin(&self, transport: Waker) -> Charge {
-        let (received, evicted) = (AtomicUsize::new(0), AtomicBool::new(false));
+        let received = AtomicUsize::new(0);
+        let evicted = AtomicBool::new(false);
         let signal = Arc::new(Signal { admitted: Notify::new(), received, evicted, transport });
         let kept = Mutex::new(Hold { connection: self.0.clone(), is_kept: true, bytes: 0 });
         Charge(Arc::new(Call { connection: self.0.clone(), signal, place: Mutex::new(None), kept }))
@@ -324,7 +328,8 @@ impl Charge {
     /// Grows the reservation to at least `bytes`. This never waits, because calls that wait while they hold memory
     /// could deadlock. Instead, one call at a time may exceed the limit, and the others are refused.
     pub fn grow(&self, bytes: usize) -> Result<(), Refused> {
-        let (memory, ticket) = (&self.0.connection.memory, self.ticket().ok_or(Refused)?);
+        let memory = &self.0.connection.memory;
+        let ticket = self.ticket().ok_or(Refused)?;
         let mut state = memory.state.lock();
         let State { bytes_max, held, holders, .. } = &mut *state;
         let holder = holders.get_mut(&ticket).ok_or(Refused)?;
@@ -462,7 +467,8 @@ mod tests {
         first.reserve(4 * MIB).await;
         let order = Mutex::new(Vec::new());
         let waiters = [("a", 4), ("a", 4), ("a", 3), ("b", 4), ("b", 4)].map(|(address, size)| {
-            let (charge, order) = (call(&memory, address), &order);
+            let charge = call(&memory, address);
+            let order = &order;
             async move {
                 charge.reserve(size * MIB).await;
                 order.lock().push((address, size));

@@ -128,7 +128,8 @@ fn a_round_ends_in_time_and_calls_keep_their_order() {
     let mut session = begun(slow.clone(), &[]);
     let mut input = Vec::new();
     (1..12).step_by(2).for_each(|stream| fuzz::write_call(stream, "/Slow", b"x", &mut input));
-    let (mut rest, mut rounds) = (&input[..], 0);
+    let mut rest = &input[..];
+    let mut rounds = 0;
     while slow.call_count() < 6 {
         session.begin_round();
         rest = &rest[session.receive(rest)..];
@@ -365,7 +366,8 @@ async fn half_a_message_is_refused_at_its_deadline() {
     fuzz::write(kind::HEADERS, flag::END_HEADERS, 1, &fuzz::request("/Echo"), &mut out);
     fuzz::write(kind::DATA, 0, 1, &[0, 0, 0x10, 0, 0], &mut out);
     pipe.write_all(&out).await.unwrap();
-    let (began, mut output) = (tokio::time::Instant::now(), Vec::new());
+    let began = tokio::time::Instant::now();
+    let mut output = Vec::new();
     while resets(&output).is_empty() {
         let read = tokio::time::timeout(2 * ARRIVAL_TIMEOUT, pipe.read_buf(&mut output));
         assert!(read.await.expect("the message has no deadline").unwrap() > 0);
@@ -595,7 +597,8 @@ fn frames_that_take_long_are_received_over_several_rounds() {
     let mut session = begun(SlowHeaders, &[]);
     let mut input = Vec::new();
     (0..5).for_each(|call| fuzz::write_call(2 * call + 1, &format!("/{call}"), b"x", &mut input));
-    let (mut rest, mut rounds) = (&input[..], 0);
+    let mut rest = &input[..];
+    let mut rounds = 0;
     while !rest.is_empty() {
         session.begin_round();
         rest = &rest[session.receive(rest)..];

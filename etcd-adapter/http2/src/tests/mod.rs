@@ -49,7 +49,8 @@ struct Client {
 impl Client {
     /// A client that has sent its settings and received the server's.
     async fn with(settings: &[(u16, u32)], concurrent_streams: u32) -> Client {
-        let (echo, stop) = (Echo::default(), CancellationToken::new());
+        let echo = Echo::default();
+        let stop = CancellationToken::new();
         let (pipe, served) = serve(echo.clone(), transport(concurrent_streams), stop.clone());
         let mut client = Client { pipe, served, echo, stop, out: Vec::new() };
         frame::write_settings(settings, &mut client.out);

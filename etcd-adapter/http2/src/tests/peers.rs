@@ -16,7 +16,8 @@ async fn connect<A: Handler>(handler: A, builder: &Builder) -> SendRequest<Bytes
     // Strip the preface that `h2` sends, because `Connection` expects its caller to have read it.
     let (ours, theirs) = tokio::io::duplex(PIPE_BYTES);
     tokio::spawn(async move {
-        let (mut ours, mut preface) = (ours, [0; 24]);
+        let mut ours = ours;
+        let mut preface = [0; 24];
         ours.read_exact(&mut preface).await.unwrap();
         assert_eq!(&preface, frame::PREFACE);
         let _ = tokio::io::copy_bidirectional(&mut ours, &mut pipe).await;
@@ -69,7 +70,8 @@ fn message(number: usize, length: usize) -> Vec<u8> {
 async fn concurrent_calls_each_get_their_own_response() {
     let client = connect(Echo::default(), &Builder::new()).await;
     let calls = (0..1000).map(|number| {
-        let (client, message) = (client.clone(), message(number, number * number % 50_000));
+        let client = client.clone();
+        let message = message(number, number * number % 50_000);
         async move {
             let path = if number % 3 == 0 { "/Stream" } else { "/Echo" };
             let (answer, trailers) = call(client, path, enveloped(&message)).await.unwrap();
@@ -89,7 +91,8 @@ async fn large_messages_go_through_small_windows() {
         let length = if window < 1000 { 100_000 } else { 5 << 20 };
         let large = message(7, length);
         let both = ["/Echo", "/Stream"].map(|path| {
-            let (client, large) = (client.clone(), enveloped(&large));
+            let client = client.clone();
+            let large = enveloped(&large);
             async move { call(client, path, large).await.unwrap().0 }
         });
         for answer in join_all(both).await {

@@ -110,7 +110,8 @@ async fn a_drain_waits_for_clients_that_read_slowly() {
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.set_recv_buffer_size(64 << 10).unwrap();
     let (client, accepted) = tokio::join!(socket.connect(listener.local_addr().unwrap()), listener.accept());
-    let (mut client, stop) = (client.unwrap(), CancellationToken::new());
+    let mut client = client.unwrap();
+    let stop = CancellationToken::new();
     let served = tokio::spawn(Connection::new(
         accepted.unwrap().0,
         Echo::default(),
@@ -122,7 +123,8 @@ async fn a_drain_waits_for_clients_that_read_slowly() {
     frame::write_settings(&[(4, 0)], &mut out);
     frame::write_window_update(0, 1 << 30, &mut out);
     fuzz::write_call(1, "/Large", &BYTES.to_be_bytes(), &mut out);
-    let (mut received, mut ended) = (0, false);
+    let mut received = 0;
+    let mut ended = false;
     loop {
         client.write_all(&std::mem::take(&mut out)).await.unwrap();
         let mut bytes = [0; HEADER_BYTES];

@@ -51,7 +51,8 @@ impl Rewrite<'_> {
         for (name, value) in self.replaced() {
             settings.insert(Yaml::String(name.into()), Yaml::String(value));
         }
-        let (mut top, mut text) = (Yaml::Hash(settings), String::new());
+        let mut top = Yaml::Hash(settings);
+        let mut text = String::new();
         self.make_absolute("", &mut top);
         YamlEmitter::new(&mut text).dump(&top).context("cannot rewrite the configuration file")?;
         Ok(text)

@@ -71,7 +71,9 @@ impl Handle {
             sleep(OPEN_CHECK_EVERY).await;
         }
         while let Ok(permit) = self.0.clients.clone().acquire_owned().await {
-            let (stream, handle, socket) = (listener.next().await, self.clone(), socket.clone());
+            let stream = listener.next().await;
+            let handle = self.clone();
+            let socket = socket.clone();
             self.spawn(async move {
                 let _permit = permit;
                 handle.copy(stream.bare(), &socket).await

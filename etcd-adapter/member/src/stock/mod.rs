@@ -106,7 +106,8 @@ impl Ended {
 pub async fn try_out(program: &Path, settings: &Settings, data_dir: &Path) -> anyhow::Result<()> {
     let sockets = WorkDir::below(data_dir)?;
     let settings = Settings { data_dir: data_dir.to_owned(), ..settings.clone() };
-    let (handle, log) = (Handle::new(sockets.path())?, sockets.path().join("log"));
+    let handle = Handle::new(sockets.path())?;
+    let log = sockets.path().join("log");
     let mut command = command(program, &settings, sockets.path(), &NOT_IN_TRIAL)?;
     let process = command.stdout(Stdio::null()).stderr(std::fs::File::create(&log)?).spawn();
     let mut process = process.with_context(|| format!("cannot start {}", program.display()))?;
@@ -150,7 +151,8 @@ impl Stock {
         member.set_engine(Engine::Etcd);
         let process = command(&program, settings, sockets.path(), &[])?.spawn();
         let process = process.with_context(|| format!("cannot start {}", program.display()))?;
-        let (mut tasks, mut peers) = (JoinSet::new(), JoinSet::new());
+        let mut tasks = JoinSet::new();
+        let mut peers = JoinSet::new();
         if matches!(settings.peer_url.place, Place::Unix(_)) {
             peers.spawn(link_peer_sockets(std::env::current_dir()?, sockets.path().to_owned()));
         }

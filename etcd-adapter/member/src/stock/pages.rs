@@ -44,7 +44,8 @@ impl Pages {
 
     pub(super) fn of(member: &Member, stock: Option<Handle>) -> anyhow::Result<Pages> {
         let tls = certificates(member.settings.config.tls.as_ref())?;
-        let (shown, mut listeners) = (Shown { stock, notes: member.notes.subscribe() }, JoinSet::new());
+        let shown = Shown { stock, notes: member.notes.subscribe() };
+        let mut listeners = JoinSet::new();
         for listener in &member.ports.metrics {
             listeners.spawn(listen(listener.clone(), tls.clone().filter(|_| listener.url.tls), shown.clone()));
         }
@@ -53,15 +54,20 @@ impl Pages {
 }
 
 async fn listen(listener: Arc<ClientListener>, tls: Option<Arc<Certificates>>, shown: Shown) {
-    let (mut connections, limit) = (JoinSet::new(), Arc::new(Handshakes::new(CONNECTIONS_MAX)));
+    let mut connections = JoinSet::new();
+    let limit = Arc::new(Handshakes::new(CONNECTIONS_MAX));
     loop {
         let stream = listener.next().await;
         while connections.try_join_next().is_some() {}
-        let (tls, shown, limit, address) = (tls.clone(), shown.clone(), limit.clone(), stream.address());
+        let tls = tls.clone();
+        let shown = shown.clone();
+        let limit = limit.clone();
+        let address = stream.address();
         let serve = async move {
             let Ok((io, _)) = admitted(stream, tls, false).await else { return };
             let service = service_fn(move |request: http::Request<hyper::body::Incoming>| {
-                let (shown, uri) = (shown.clone(), request.uri().clone());
+                let shown = shown.clone();
+                let uri = request.uri().clone();
                 async move { Ok::<_, Infallible>(shown.page(&uri).await.map(Full::new)) }
             });
             let mut builder = auto::Builder::new(TokioExecutor::new());

@@ -96,7 +96,8 @@ impl<'a> Files<'a> {
 
     /// The attempt that the guard file names. Fails if the directory does not show which engine has the data.
     pub fn undecided(&self) -> anyhow::Result<Option<Undecided>> {
-        let (guard_file, root) = (self.path("snap"), self.directory.root.display());
+        let guard_file = self.path("snap");
+        let root = self.directory.root.display();
         if self.directory.is_guarded() {
             return self.note(UNDECIDED);
         }
@@ -192,7 +193,8 @@ impl<'a> Files<'a> {
 
     /// Makes the data directory that `etcdutl` has restored durable, as `etcd-next`.
     pub fn set_next(&self, restored: &Path) -> io::Result<()> {
-        let (next, wal) = (self.path(NEXT), self.next_wal());
+        let next = self.path(NEXT);
+        let wal = self.next_wal();
         remove(&wal)?;
         remove(&next)?;
         rename(&restored.join("member"), &next)?;
@@ -297,7 +299,8 @@ impl<'a> Files<'a> {
 
     /// Fails unless a guard file can be set. That needs a file system that can exchange two names.
     pub fn check_exchange(&self) -> anyhow::Result<()> {
-        let (file, dir) = (self.work().join("file"), self.work().join("dir"));
+        let file = self.work().join("file");
+        let dir = self.work().join("dir");
         remove(&self.work())?;
         create_dir(&dir)?;
         File::create(&file)?;
@@ -394,7 +397,9 @@ mod tests {
                 let serve = |key| {
                     put(store.clone(), "");
                     let identity = JournalIdentity { key, lineage: proto::Lineage(1), generation: 0 };
-                    let (name, cluster_id, id) = (String::new(), String::new(), proto::JournalId(1));
+                    let name = String::new();
+                    let cluster_id = String::new();
+                    let id = proto::JournalId(1);
                     let record =
                         etcd_replica::record::Record { name, cluster_id, id, identity, is_ahead: false, fork: None };
                     files.adapter().keep_record(&record).unwrap();

@@ -94,7 +94,8 @@ pub async fn run<T: DeserializeOwned>(member: &context::Member, order: Order) ->
     passed::send(&ours, &member.ports.to_node, PLAIN)?;
     let command = commands(&member.settings, Role::Job(serde_json::to_value(order)?))?;
     let process = command().arg("switch-job").stdin(OwnedFd::from(theirs)).spawn();
-    let (mut process, mut result) = (process.context("cannot start a process")?, Vec::new());
+    let mut process = process.context("cannot start a process")?;
+    let mut result = Vec::new();
     ours.set_nonblocking(true)?;
     // After an error, the exit status tells more.
     let _ = tokio::net::UnixStream::from_std(ours)?.take(RESULT_BYTES_MAX).read_to_end(&mut result).await;
@@ -110,10 +111,12 @@ pub async fn run<T: DeserializeOwned>(member: &context::Member, order: Order) ->
 /// The main function of that child process.
 pub async fn work(order: Order, settings: &Settings) -> anyhow::Result<()> {
     let (own, _) = passed::receive(io::stdin())?;
-    let (peers, directory) = (Peers::new(settings)?, Directory::of(settings));
+    let peers = Peers::new(settings)?;
+    let directory = Directory::of(settings);
     let nodes = Arc::new(Nodes { peers, own, address: settings.address.clone(), directory });
     let channel = ChannelOptions { keep_alive_timeout: PATIENCE, connect_timeout: PATIENCE, ..Default::default() };
-    let (leader_timeout, attempt_timeout) = (PATIENCE, PATIENCE / 6);
+    let leader_timeout = PATIENCE;
+    let attempt_timeout = PATIENCE / 6;
     let patient = journal_client::Settings { leader_timeout, attempt_timeout, channel, ..Default::default() };
     let cluster = Cluster::new(order.nodes.values().cloned(), nodes, patient)?;
     let Source::Cluster(journal) = &settings.config.source else { bail!("a member has no ephemeral journal") };
@@ -191,11 +194,13 @@ impl Worker<'_> {
         self.files.clear_adapter().context("cannot empty the adapter's directory")?;
         let content = self.load(journal, &self.settings.config.data_dir).await?;
         let state = content.state();
-        let (revision, seen) = (state.revision(), etcd.revision);
+        let revision = state.revision();
+        let seen = etcd.revision;
         ensure!(revision >= seen, "the import ends at revision {revision}, but this member's etcd has reached {seen}");
         // A compaction since etcd's hash has changed which rows a hash covers.
         if state.compact_revision() == etcd.compact_revision {
-            let (ours, etcds) = (content.hash_kv(seen)?.hash, etcd.hash);
+            let ours = content.hash_kv(seen)?.hash;
+            let etcds = etcd.hash;
             ensure!(ours == etcds, "at revision {seen} the import has the hash {ours}, but this member's etcd {etcds}");
         }
         Ok(format!("{:032x}", state.hash()))
@@ -242,13 +247,15 @@ impl Worker<'_> {
     ) -> anyhow::Result<(String, Duration)> {
         let began = Instant::now();
         let mut content = self.replay(store).await?;
-        let (replayed, hash) = (began.elapsed(), format!("{:032x}", content.state().hash()));
+        let replayed = began.elapsed();
+        let hash = format!("{:032x}", content.state().hash());
         // The store is kept as a copy of the data, until stock etcd has served.
         content.flush()?;
         // A NOSPACE alarm comes from an adapter's reserve, which etcd does not have, or from the quota, which is
         // checked below. So etcd would have no reason for the alarm.
         content.disarm();
-        let (state, snapshot) = (content.state(), work.join("snapshot.db"));
+        let state = content.state();
+        let snapshot = work.join("snapshot.db");
         // The snapshot and etcd's database are not compressed.
         space::check_free(self.settings, work, 2 * state.logical_bytes())?;
         let written = content.write_file(&mut File::create(&snapshot)?, &mut |_, _| ());
@@ -304,7 +311,8 @@ impl Worker<'_> {
         let mut tries = 0;
         let (began, mut content) = loop {
             tries += 1;
-            let (began, store) = (Instant::now(), new_store(&work.join(tries.to_string()))?);
+            let began = Instant::now();
+            let store = new_store(&work.join(tries.to_string()))?;
             let sample = async {
                 let mut reader = Reader::new(File::open(self.files.database())?)?;
                 reader.end_after(bytes);
@@ -343,7 +351,8 @@ impl Worker<'_> {
 
 /// Fails unless etcd's database holds this state: every version of every key, the revisions, leases, users and roles.
 fn check_database(path: &Path, state: &State) -> anyhow::Result<()> {
-    let (mut reader, mut hash) = (Reader::open(path)?, 0u128);
+    let mut reader = Reader::open(path)?;
+    let mut hash = 0u128;
     while let rows @ [_, ..] = &reader.rows()?[..] {
         hash = rows.iter().map(ContentHash::of_row).fold(hash, u128::wrapping_add);
     }
@@ -414,7 +423,8 @@ fn check_records(records: &[Member], listed: &[Listed]) -> anyhow::Result<()> {
 /// that takes no part would not be guarded.
 fn check_members(members: &[Member], nodes: &BTreeMap<Node, String>) -> anyhow::Result<()> {
     for member in members {
-        let (name, takes_part) = (label(member), nodes.values().any(|node| member.address() == Some(node.as_str())));
+        let name = label(member);
+        let takes_part = nodes.values().any(|node| member.address() == Some(node.as_str()));
         ensure!(takes_part && !member.name.is_empty(), "{name} has no node: remove it first");
         ensure!(!member.learner, "{name} is a learner: promote or remove it first");
     }
@@ -439,7 +449,8 @@ mod tests {
         };
         let nodes = [(1, "a:2380".to_owned()), (2, "b:2380".to_owned())].into();
         let check = |members: &[Member]| check_members(members, &nodes).map_err(|error| error.to_string());
-        let (a, b) = (member("a", "a"), member("b", "b"));
+        let a = member("a", "a");
+        let b = member("b", "b");
         assert_eq!(check(&[a.clone(), b.clone()]), Ok(()));
         assert_eq!(
             check(&[a.clone(), b.clone(), member("", "c")]).unwrap_err(),
@@ -454,9 +465,11 @@ mod tests {
     fn the_outdated_records_of_an_older_etcd_do_not_count() {
         let urls = |url: &str| vec![url.to_owned()];
         let record = Member { id: 1, peer_urls: urls("http://a:2380"), learner: true, ..Member::default() };
-        let (peer_urls, client_urls) = (urls("http://a:2380"), urls("http://a:2379"));
+        let peer_urls = urls("http://a:2380");
+        let client_urls = urls("http://a:2379");
         let listed = [Listed { id: 1, name: "a".into(), peer_urls, client_urls, is_learner: false }];
-        let (records, nodes) = ([record.clone()], [(1, "a:2380".to_owned())].into());
+        let records = [record.clone()];
+        let nodes = [(1, "a:2380".to_owned())].into();
         check_records(&records, &listed).unwrap();
         assert!(check_members(&records, &nodes).is_err());
         check_members(&as_listed(records.to_vec(), &listed), &nodes).unwrap();

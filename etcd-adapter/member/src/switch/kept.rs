@@ -36,7 +36,8 @@ pub async fn release(member: &Member, stock: &Handle) -> anyhow::Result<()> {
     until_ready(stock).await;
     tracing::info!("switch: releasing");
     // On another thread, because this one carries etcd's connections.
-    let (settings, store) = (member.settings.clone(), kept.store);
+    let settings = member.settings.clone();
+    let store = kept.store;
     tokio::task::spawn_blocking(move || Files::of(&settings).clear_kept_store(store)).await??;
     let delete = async {
         while let Err(error) = delete_journal(member, &kept).await {

@@ -122,9 +122,11 @@ impl World {
     /// The member is killed. It comes back as this program, or as stock etcd, which serves unless it meets a guard
     /// file.
     fn crash(&mut self, node: usize) {
-        let (is_reverted, last) = (self.below(2) == 0, self.journal.len() - 1);
+        let is_reverted = self.below(2) == 0;
+        let last = self.journal.len() - 1;
         let member = &mut self.members[node];
-        let (disk, done) = (member.disk, member.part.map(|(_, done)| done));
+        let disk = member.disk;
+        let done = member.part.map(|(_, done)| done);
         self.seen.insert(match disk {
             Disk::Of(engine) => format!("crash on {engine:?} after {done:?}"),
             Disk::Undecided { to, .. } => format!("crash guarded for {to:?} after {done:?}"),
@@ -136,7 +138,8 @@ impl World {
             self.deleted.extend(member.kept.take());
         }
         let goes_on = self.defect == Some(Defect::GoesOnAfterACrash);
-        let (part, serves) = (member.part.filter(|_| goes_on), is_reverted && disk == Disk::Of(Engine::Etcd));
+        let part = member.part.filter(|_| goes_on);
+        let serves = is_reverted && disk == Disk::Of(Engine::Etcd);
         *member = Member { part, serves, is_checking: false, read: last, ..*member };
         if let (Disk::Undecided { to, .. }, Some(Defect::UnguardsAtAStart)) = (disk, self.defect) {
             member.disk = Disk::Of(other(to));
@@ -158,8 +161,8 @@ impl World {
             self.members[node].part = None;
             return Ok(());
         };
-        let (guard_file, checked) =
-            (Disk::Undecided { attempt: id, to: attempt.terms.to }, Step::Checked { hash: "".into() });
+        let guard_file = Disk::Undecided { attempt: id, to: attempt.terms.to };
+        let checked = Step::Checked { hash: "".into() };
         let action = if is_checking { Some(Action::Check) } else { attempt.next(node as u64, done) };
         let written = self.writes.get(era).copied().unwrap_or(0);
         let member = &mut self.members[node];
@@ -256,8 +259,11 @@ fn explore(defect: Option<Defect>, runs: u64) -> Result<BTreeSet<String>, String
     let member = Member { disk, era: 0, serves: true, part: None, is_checking: false, kept: None, read: 0 };
     let mut seen = BTreeSet::new();
     for seed in 0..runs {
-        let (members, journal) = ([member; MEMBERS], vec![Rule::default()]);
-        let (in_flight, served, deleted) = Default::default();
+        let members = [member; MEMBERS];
+        let journal = vec![Rule::default()];
+        let in_flight = Default::default();
+        let served = Default::default();
+        let deleted = Default::default();
         let mut world =
             World { defect, random: seed, members, journal, in_flight, writes: vec![0], served, deleted, seen };
         (0..STEPS).try_for_each(|_| world.step()).map_err(|why| format!("seed {seed}: {why}"))?;

@@ -180,7 +180,9 @@ impl Rule {
         assert!(self.open().is_none(), "the attempt {id} begins while another has no verdict");
         self.ready.clear();
         self.attempts.retain(|_, attempt| attempt.have_all_joined());
-        let (joined, stopped, checked) = Default::default();
+        let joined = Default::default();
+        let stopped = Default::default();
+        let checked = Default::default();
         self.attempts.insert(id, Attempt { id, terms, joined, stopped, imported: None, checked, verdict: None });
     }
 
@@ -238,7 +240,8 @@ mod tests {
     /// Applies the entries in every order. `check` gets each prefix of each order, with the rule before and after it.
     fn in_all_orders(rule: &Rule, done: &mut Vec<Entry>, left: &[Entry], check: &dyn Fn(&[Entry], &Rule, &Rule)) {
         for next in 0..left.len() {
-            let (mut after, mut left) = (rule.clone(), left.to_vec());
+            let mut after = rule.clone();
+            let mut left = left.to_vec();
             let entry = left.remove(next);
             after.apply(100 + done.len() as u64, entry.clone());
             done.push(entry);

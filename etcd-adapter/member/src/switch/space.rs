@@ -45,7 +45,8 @@ pub fn check_imported(settings: &Settings) -> anyhow::Result<()> {
 
 /// Fails unless a second store fits below `dir`, and the journal accepts writes meanwhile.
 pub fn check_copy(settings: &Settings, dir: &Path) -> anyhow::Result<()> {
-    let (directory, bytes) = (Directory::of(settings), store_bytes(settings)?);
+    let directory = Directory::of(settings);
+    let bytes = store_bytes(settings)?;
     // Twice the size, because RocksDB writes merged files before it deletes their inputs.
     let mut needs = vec![Need { writes: 2 * bytes, ..Need::at(settings, dir)? }];
     needs.extend(for_journal(settings, &directory, bytes)?);
@@ -69,7 +70,8 @@ pub fn check_steps(settings: &Settings) -> anyhow::Result<()> {
 
 /// The needs of the member's directory, its node and its adapter, while they hold data of this size in bytes.
 fn for_journal<'a>(settings: &'a Settings, directory: &'a Directory, bytes: u64) -> anyhow::Result<[Need<'a>; 3]> {
-    let (node, adapter) = (Need::at(settings, &directory.node)?, Need::at(settings, &settings.config.data_dir)?);
+    let node = Need::at(settings, &directory.node)?;
+    let adapter = Need::at(settings, &settings.config.data_dir)?;
     Ok([
         Need::at(settings, &directory.member)?,
         // A node also keeps room for the next checkpoint.

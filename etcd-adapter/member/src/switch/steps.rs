@@ -84,7 +84,8 @@ impl Part<'_> {
 
     /// The pause. Afterwards no engine runs, and the directory says what comes next.
     pub async fn switch(&self, stock: Option<Stock>, last: LastSeen) -> anyhow::Result<()> {
-        let (member, began) = (self.member, Instant::now());
+        let member = self.member;
+        let began = Instant::now();
         member.set_switch_status(&format!("to {} is under way", self.terms.to));
         // Nothing interrupts the stop, because a roll-back must not start the engine while it still runs.
         let stopped = tokio::select! {
@@ -151,10 +152,12 @@ impl Part<'_> {
 
     /// Returns the content of the guard file if the attempt has committed.
     async fn prepare(&self, last: &LastSeen) -> anyhow::Result<Undecided> {
-        let (lineage, attempt, node) = (self.reader.lineage, self.attempt, self.node);
+        let lineage = self.reader.lineage;
+        let attempt = self.attempt;
+        let node = self.node;
         let plan = self.files.plan()?.context("this member has no node")?;
-        let (undecided, mut done) =
-            (Undecided { lineage, attempt, node, plan, terms: self.terms.clone() }, Done::Stopped);
+        let undecided = Undecided { lineage, attempt, node, plan, terms: self.terms.clone() };
+        let mut done = Done::Stopped;
         loop {
             let before = done;
             done = match self.next(done).await? {
@@ -309,7 +312,8 @@ pub async fn decide(member: &Member, undecided: &Undecided) -> anyhow::Result<()
 }
 
 async fn settle(member: &Member, cluster: &Cluster, undecided: &Undecided, verdict: &Verdict) -> anyhow::Result<()> {
-    let (files, attempt) = (Files::of(&member.settings), undecided.attempt);
+    let files = Files::of(&member.settings);
+    let attempt = undecided.attempt;
     match verdict {
         Verdict::Committed => reached("committed", attempt),
         Verdict::Aborted(why) => give_up(&files, why),

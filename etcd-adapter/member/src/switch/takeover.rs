@@ -29,7 +29,8 @@ const FORMED_MAX: Duration = Duration::from_secs(60);
 
 /// Imports etcd's database and log, and commits the directory to the journal.
 pub async fn take_over(member: &Member) -> anyhow::Result<()> {
-    let (files, _pages) = (Files::of(&member.settings), Pages::open(member)?);
+    let files = Files::of(&member.settings);
+    let _pages = Pages::open(member)?;
     let stock = member.program.with_file_name(PROGRAM);
     let advice = format!("put the etcd that ran here at {}. Nothing was changed", stock.display());
     check_v2(&member.settings).map_err(|why| anyhow::anyhow!("{why}. Until then, {advice}"))?;
@@ -63,7 +64,8 @@ pub async fn take_over(member: &Member) -> anyhow::Result<()> {
     files.renew_node(&plan)?;
     member.node.start(&plan)?;
     let fill = async {
-        let (store, newer) = (Store::rocks(&files.work().join("store"), &RocksOptions::default())?, log(&reader)?);
+        let store = Store::rocks(&files.work().join("store"), &RocksOptions::default())?;
+        let newer = log(&reader)?;
         let content = Content::read(&mut reader, Some(newer), store, &mut |_, _| ()).await;
         let mut content = content.context("cannot read etcd's files")?;
         content.members = members.clone();

@@ -153,7 +153,8 @@ impl<'a> Validation<'a> {
         let statuses = self.nodes(&healthy).await?;
         let own = statuses.get(&healthy.own).context("this member's node is not listed")?;
         let nodes: BTreeMap<Node, String> = statuses.iter().map(|(at, status)| (status.node_id, at.clone())).collect();
-        let (node, terms) = (own.node_id, Terms { to: member.settings.engine, nodes });
+        let node = own.node_id;
+        let terms = Terms { to: member.settings.engine, nodes };
         // In each round, unlike the rehearsal, so that these conditions still hold just before the pause.
         if let Some(stock) = &self.stock {
             check_v2(&member.settings)?;
@@ -246,7 +247,8 @@ impl<'a> Validation<'a> {
     /// The status of each member's node, once they are one cluster. Beside etcd, this forms that cluster. Forming needs
     /// every member, which shows that all run this program and reach each other.
     async fn nodes(&mut self, healthy: &Healthy) -> anyhow::Result<BTreeMap<String, NodeStatus>> {
-        let (member, known) = (self.member, &mut self.known);
+        let member = self.member;
+        let known = &mut self.known;
         let cluster = match &known.forming {
             Some(cluster) => cluster.clone(),
             None => {
@@ -292,7 +294,8 @@ impl<'a> Validation<'a> {
 
     /// The seconds that the pause will take, by a rehearsal on this machine. Fails if that is too long.
     async fn estimate(&mut self, node: Node, terms: &Terms, reader: &Reader) -> anyhow::Result<f64> {
-        let (member, began) = (self.member, Instant::now());
+        let member = self.member;
+        let began = Instant::now();
         let allows = |seconds: &f64| *seconds <= member.settings.switch_pause_max.as_secs_f64();
         let estimate = match self.known.estimate.clone().filter(|(_, until)| began < *until) {
             Some((estimate, _)) => estimate,
@@ -322,7 +325,8 @@ impl<'a> Validation<'a> {
         self.files.check_exchange()?;
         Ok(match &self.stock {
             Some(stock) => {
-                let (bytes, listed) = (stock.status().await?.bytes_in_use, stock.members().await?.members);
+                let bytes = stock.status().await?.bytes_in_use;
+                let listed = stock.members().await?.members;
                 Job::RehearseImport { bytes, listed }
             }
             None => {
@@ -363,7 +367,8 @@ async fn etcdutl_release() -> anyhow::Result<Release> {
 
 async fn etcd_is_healthy(stock: &Handle, settings: &Settings) -> anyhow::Result<Healthy> {
     stock.health().await.context("etcd is not healthy")?;
-    let (list, id) = (stock.members().await?, stock.status().await?.id);
+    let list = stock.members().await?;
+    let id = stock.status().await?.id;
     let mut addresses = BTreeMap::new();
     for member in &list.members {
         ensure!(!member.name.is_empty(), "member {:x} has not started", member.id);
@@ -381,7 +386,8 @@ async fn etcd_is_healthy(stock: &Handle, settings: &Settings) -> anyhow::Result<
     if let Some(member) = list.members.iter().find(|member| !is_active(member.id)) {
         bail!("the etcd of {} is not connected", member.name);
     }
-    let (own, configured) = (addresses.get(&id).context("this member is not listed")?.clone(), &settings.address);
+    let own = addresses.get(&id).context("this member is not listed")?.clone();
+    let configured = &settings.address;
     ensure!(
         own == *configured,
         "etcd lists this member at {own}, not at {configured}: correct --initial-advertise-peer-urls, or run \
@@ -401,7 +407,8 @@ async fn etcd_is_healthy(stock: &Handle, settings: &Settings) -> anyhow::Result<
 /// cluster or list, or with `anew`.
 async fn form(member: &Member, healthy: &Healthy, anew: bool) -> anyhow::Result<()> {
     let Healthy { basis: token, addresses: forms_with, own: address } = healthy.clone();
-    let (plan, files) = (NodePlan { address, forms_with, token }, Files::of(&member.settings));
+    let plan = NodePlan { address, forms_with, token };
+    let files = Files::of(&member.settings);
     if anew || files.provisional()?.as_ref() != Some(&plan) {
         member.node.stop().await;
         files.renew_node(&plan).context("cannot renew the provisional node")?;

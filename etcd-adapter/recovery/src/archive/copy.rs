@@ -142,7 +142,8 @@ impl Copier {
     ) -> Copier {
         let wanted = name.clone();
         let open: Open = Arc::new(move |archived| {
-            let (cluster, name) = (cluster.clone(), wanted.clone());
+            let cluster = cluster.clone();
+            let name = wanted.clone();
             let own_cluster = own_cluster.as_ref().and_then(|id| id());
             async move {
                 let own = archived.map(|(timeline, _)| timeline.identity());
@@ -159,7 +160,8 @@ impl Copier {
             }
             .boxed()
         });
-        let (every, checkpoint_every) = (Duration::from_secs(30), Duration::from_secs(6 * 3600));
+        let every = Duration::from_secs(30);
+        let checkpoint_every = Duration::from_secs(6 * 3600);
         Copier { open, name, archive, every, checkpoint_every, keep: None, metrics: Arc::default() }
     }
 
@@ -317,7 +319,8 @@ impl Copier {
     /// Fails unless the journal continues the archived parts. The timeline alone does not prove this, because all of
     /// the nodes' disks may have been reset to an earlier state.
     async fn compare(&self, parts: &[Part], journal: &dyn ReadJournal, bounds: Tail) -> Result<(), CopyError> {
-        let (end, tail) = (parts.iter().map(|part| part.to).max().unwrap_or_default(), bounds.tail);
+        let end = parts.iter().map(|part| part.to).max().unwrap_or_default();
+        let tail = bounds.tail;
         if end > tail {
             return Err(CopyError::Forked(Forked(format!("it ends at {tail}, and the archive at {end}"))));
         }
@@ -374,7 +377,8 @@ impl Copier {
         self.compare(&parts, journal, bounds).await?;
         self.metrics.refuses.store(0, Ordering::Relaxed);
         self.metrics.forked.store(0, Ordering::Relaxed);
-        let (archived, start) = (parts.iter().map(|part| part.to).max(), bounds.start);
+        let archived = parts.iter().map(|part| part.to).max();
+        let start = bounds.start;
         if let Some(end) = archived.filter(|end| *end < start) {
             self.metrics.gaps.fetch_add(1, Ordering::Relaxed);
             tracing::error!(
@@ -487,7 +491,9 @@ impl Copier {
     ) -> Result<(), CopyError> {
         let directory = self.archive.checkpoint(timeline, it.position);
         let mut runs = pieces.tail(Position::NONE.next()).await?;
-        let (mut part, mut part_bytes, mut next) = (Vec::new(), 0, Position::NONE);
+        let mut part = Vec::new();
+        let mut part_bytes = 0;
+        let mut next = Position::NONE;
         while next < it.end {
             let run = runs.next().await.context("the stream of the checkpoint's pieces ended early")??;
             next = run.to;
@@ -543,13 +549,16 @@ mod tests {
         }
         let timeline = Timeline::of(&journal.describe().await.unwrap());
         // The journal can be opened only at the start, so the copier cannot read the entries a second time.
-        let (opened, began) = (journal.clone(), Instant::now());
+        let opened = journal.clone();
+        let began = Instant::now();
         let open: Open = Arc::new(move |_| {
             let opened = began.elapsed().is_zero().then(|| opened.clone());
             async { Found::of(opened.ok_or_else(|| Error::Unavailable("the journal is gone".into()))?).await }.boxed()
         });
-        let (archive, every) = (Archive::open("memory:///copied").unwrap(), Duration::from_secs(3600));
-        let (name, metrics) = ("copied".parse().unwrap(), Arc::default());
+        let archive = Archive::open("memory:///copied").unwrap();
+        let every = Duration::from_secs(3600);
+        let name = "copied".parse().unwrap();
+        let metrics = Arc::default();
         let copier = Copier { open, name, archive, every, checkpoint_every: every, keep: None, metrics };
         (journal, copier, timeline)
     }
@@ -603,7 +612,9 @@ mod tests {
         let (journal, archive, _) = written((1..=HOURS).map(|hour| hour * HOUR_MS)).await;
         let timeline = Timeline::of(&journal.describe().await.unwrap());
         for hour in (6..HOURS).step_by(6) {
-            let (position, registered_ms, hash) = (Position(hour), hour * HOUR_MS, ContentHash(0));
+            let position = Position(hour);
+            let registered_ms = hour * HOUR_MS;
+            let hash = ContentHash(0);
             let checkpoint = Registered { position, end: Position(1), bytes: 0, hash, registered_ms, tail_bytes: 0 };
             archive.register(timeline, checkpoint).await.unwrap();
         }

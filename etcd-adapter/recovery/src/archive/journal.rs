@@ -56,7 +56,8 @@ impl ArchivedJournal {
         bases: Range<Position>,
         until: Position,
     ) -> anyhow::Result<(ArchivedJournal, Description)> {
-        let (record, contents) = (archive.record(timeline).await?, archive.contents(timeline).await?);
+        let record = archive.record(timeline).await?;
+        let contents = archive.contents(timeline).await?;
         let history = Description {
             id: JournalId(record.id),
             name: record.name,

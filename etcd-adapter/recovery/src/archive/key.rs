@@ -127,7 +127,8 @@ mod tests {
     #[test]
     fn only_the_whole_object_under_its_name_is_decrypted() {
         let key = Key::new(&[1; 32]).unwrap();
-        let (whole, read) = (stored(&key), |name, bytes: &[u8]| decrypt(Some(&key), name, bytes.to_vec().into()));
+        let whole = stored(&key);
+        let read = |name, bytes: &[u8]| decrypt(Some(&key), name, bytes.to_vec().into());
         assert_eq!(read("entries/1", &whole).unwrap(), SECRET);
         assert!(read("entries/2", &whole).unwrap_err().to_string().contains("exchanged"));
         for at in 0..whole.len() {

@@ -203,7 +203,8 @@ pub mod tests {
         let timeline = archive.begin(&journal.describe().await.unwrap()).await.unwrap();
         let all = journal.tail(Position(1)).await.unwrap().next().await.unwrap().unwrap();
         for entries in all.entries.chunks(10) {
-            let (from, to) = (entries[0].position, entries[entries.len() - 1].position.next());
+            let from = entries[0].position;
+            let to = entries[entries.len() - 1].position.next();
             let run = Run { from, to, entries: entries.to_vec(), ..all.clone() };
             archive.write(&archive.entries(timeline), vec![run]).await.unwrap();
         }

@@ -271,7 +271,8 @@ impl Archive {
     pub async fn timelines(&self) -> Result<Vec<(Timeline, Option<JournalRecord>)>, ReadError> {
         let listed = self.store.list_with_delimiter(Some(&self.root)).await;
         let listed = listed.context("cannot list the archive").map_err(ReadError::Unavailable)?;
-        let (mut timelines, mut wrong_key) = (Vec::new(), None);
+        let mut timelines = Vec::new();
+        let mut wrong_key = None;
         for directory in listed.common_prefixes {
             if let Some(timeline) = directory.filename().and_then(Timeline::parse) {
                 let record = match self.record(timeline).await {
@@ -384,7 +385,8 @@ impl Archive {
 
     /// Writes a part. The runs must be consecutive.
     pub async fn write(&self, directory: &Path, runs: Vec<Run>) -> anyhow::Result<Part> {
-        let (from, to) = (runs.first().map(|run| run.from), runs.last().map(|run| run.to));
+        let from = runs.first().map(|run| run.from);
+        let to = runs.last().map(|run| run.to);
         let (from, to) = from.zip(to).context("a part must have at least one run")?;
         let times = runs.iter().flat_map(|run| &run.entries).map(|entry| entry.time_ms);
         let time_ms = times.max().unwrap_or_default();
@@ -392,7 +394,8 @@ impl Archive {
             runs.into_iter().flat_map(|run| TailRun::from(run).encode_length_delimited_to_vec()).collect();
         let compressed = compress(&plain)?;
         let name = [from.0, to.0, time_ms].map(number).join("-");
-        let (path, bytes) = (directory.clone().join(name), compressed.len() as u64);
+        let path = directory.clone().join(name);
+        let bytes = compressed.len() as u64;
         self.put(&path, compressed).await?;
         Ok(Part { from, to, time_ms, bytes, path })
     }
@@ -475,7 +478,9 @@ fn read_part(part: &Part, compressed: &[u8]) -> anyhow::Result<Vec<Run>> {
     let mut plain = Vec::new();
     let decoder = zstd::Decoder::new(compressed)?;
     decoder.take(PART_BYTES_MAX).read_to_end(&mut plain).with_context(damaged)?;
-    let (mut plain, mut reader, mut runs) = (Bytes::from(plain), RunReader::new(part.from), Vec::new());
+    let mut plain = Bytes::from(plain);
+    let mut reader = RunReader::new(part.from);
+    let mut runs = Vec::new();
     while plain.has_remaining() {
         let run = TailRun::decode_length_delimited(&mut plain).with_context(damaged)?;
         runs.push(reader.take(run).with_context(damaged)?);
@@ -587,7 +592,8 @@ impl Contents {
     }
 
     pub fn stretches(&self) -> Vec<Stretch> {
-        let (mut stretches, mut last) = (Vec::new(), Position::NONE);
+        let mut stretches = Vec::new();
+        let mut last = Position::NONE;
         for base in self.bases().filter(|base| self.end_from(base.next()) > base.next()) {
             if base < last {
                 continue;
@@ -623,7 +629,8 @@ mod tests {
             let Entry { payload, crc, .. } = Entry::new(position.to_string());
             TailEntry { position: Position(position), payload, crc, time_ms: 1000 * position, writer: "a".into() }
         };
-        let (watermark, entries) = (Position(to), (from..to).step_by(2).map(entry).collect());
+        let watermark = Position(to);
+        let entries = (from..to).step_by(2).map(entry).collect();
         Run { from: Position(from), to: Position(to), entries, watermark, term: 3, mark: None }
     }
 
@@ -660,7 +667,8 @@ mod tests {
     async fn no_damaged_byte_of_a_part_changes_what_is_read() {
         let archive = archive(&[(10, 20)], &[]).await;
         let part = archive.parts(&archive.entries(TIMELINE)).await.unwrap().remove(0);
-        let (whole, runs) = (archive.get(&part.path).await.unwrap(), archive.read(&part).await.unwrap());
+        let whole = archive.get(&part.path).await.unwrap();
+        let runs = archive.read(&part).await.unwrap();
         let mut reported = 0;
         for at in 0..whole.len() {
             let mut damaged = whole.to_vec();
@@ -728,7 +736,8 @@ mod tests {
 
     #[tokio::test]
     async fn an_archive_opens_only_with_its_own_key_also_after_a_move() {
-        let (dir, journal) = (tempfile::tempdir().unwrap(), MemoryJournal::new("a").describe().await.unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let journal = MemoryJournal::new("a").describe().await.unwrap();
         open_in(dir.path(), "plain", None).begin(&journal).await.unwrap();
         open_in(dir.path(), "first", Some('a')).begin(&journal).await.unwrap();
         std::fs::rename(dir.path().join("first"), dir.path().join("moved")).unwrap();
@@ -747,7 +756,8 @@ mod tests {
     #[tokio::test]
     async fn an_encrypted_archive_refuses_exchanged_and_forged_objects() {
         let dir = tempfile::tempdir().unwrap();
-        let (archive, forger) = (open_in(dir.path(), "archive", Some('a')), open_in(dir.path(), "archive", None));
+        let archive = open_in(dir.path(), "archive", Some('a'));
+        let forger = open_in(dir.path(), "archive", None);
         let part = archive.write(&archive.entries(TIMELINE), vec![run(1, 5)]).await.unwrap();
         let other = archive.write(&archive.checkpoint(TIMELINE, Position(3)), vec![run(1, 5)]).await.unwrap();
         assert_eq!(archive.read(&part).await.unwrap(), archive.read(&other).await.unwrap());

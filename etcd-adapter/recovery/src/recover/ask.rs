@@ -161,9 +161,11 @@ impl Recoverer {
     }
 
     async fn open_logs(&self, survey: &mut Survey, seen: &mut Seen) -> Result<(), Blocked> {
-        let (admin, mut opened) = (self.cluster.admin(), Vec::new());
+        let admin = self.cluster.admin();
+        let mut opened = Vec::new();
         for (address, node) in survey.answers() {
-            let (running, own) = (Place::running(address, node), directory_of(node));
+            let running = Place::running(address, node);
+            let own = directory_of(node);
             if group_on(node, self.name.as_str()).is_some() {
                 // A failure need not stop a recovery, because the log is opened again once its node has retired.
                 let log = timeout(self.timeout, admin.retired_journal(address, &own, &self.name)).await;
@@ -199,7 +201,8 @@ impl Recoverer {
         for (place, (is_running, is_retired), log) in opened {
             match log {
                 Ok(log) => {
-                    let (description, others) = (log.description().clone(), log.others().to_vec());
+                    let description = log.description().clone();
+                    let others = log.others().to_vec();
                     let committed = log.committed();
                     survey.logs.push(Log {
                         place: place.clone(),

@@ -127,7 +127,13 @@ pub struct Recoverer {
 impl Recoverer {
     pub fn new(cluster: Cluster, name: JournalName, dialer: Dialer, site: Rc<dyn Site>) -> Recoverer {
         let [wait, poll, timeout] = [120, 1, 5].map(Duration::from_secs);
-        let (adapters, hints, archive, given, gone, continues, max_loss) = Default::default();
+        let adapters = Default::default();
+        let hints = Default::default();
+        let archive = Default::default();
+        let given = Default::default();
+        let gone = Default::default();
+        let continues = Default::default();
+        let max_loss = Default::default();
         Recoverer {
             cluster,
             name,
@@ -148,7 +154,8 @@ impl Recoverer {
 
     /// Recovers once. Gives up if it stays blocked for longer than nodes and adapters take to start.
     pub async fn run(&self, mode: Mode) -> Result<Outcome, Blocked> {
-        let (mut outage, mut blocked_since) = (Outage::new(mode), None);
+        let mut outage = Outage::new(mode);
+        let mut blocked_since = None;
         if mode != Mode::Force {
             self.find_adapters(&mut outage).await;
         }
@@ -179,7 +186,9 @@ impl Recoverer {
 
     /// Recovers whenever a majority is lost, for the archiver.
     pub async fn watch(&self, metrics: &Metrics) -> Infallible {
-        let (mut outage, mut reported, mut surveyed) = (Outage::new(Mode::Watch), None, Instant::now());
+        let mut outage = Outage::new(Mode::Watch);
+        let mut reported = None;
+        let mut surveyed = Instant::now();
         let note_report = |journal: JournalIdentity, is_lossy: bool| {
             if is_lossy {
                 metrics.recovery_loss.store(journal.generation / 1000, Ordering::Relaxed);

@@ -247,7 +247,9 @@ fn mark_forks(survey: &mut Survey) {
 
 /// The journal that continues. Sets [`Survey::apart`] after a fork, and fails unless the operator has chosen.
 fn history(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Known>, Blocked> {
-    let (name, copies, serving) = (orders.name, survey.copies(orders.name), survey.serving.as_ref().map(Known::of));
+    let name = orders.name;
+    let copies = survey.copies(orders.name);
+    let serving = survey.serving.as_ref().map(Known::of);
     // Not every copy knows what its journal replaces, and a snapshot does not know its cluster.
     let rank = |it: &&Known| (it.identity.generation, it.replaces.len(), !it.cluster_id.is_empty());
     let journals = || copies.iter().map(|(_, it)| it).chain(&serving);
@@ -302,7 +304,8 @@ fn history(survey: &mut Survey, orders: &Orders<'_>) -> Result<Option<Known>, Bl
             !old.continues(it) || others.iter().any(|(other, _)| other == place)
         }
     };
-    let (old, apart) = (old.clone(), copies.iter().filter(is_apart).map(|(place, _)| place.clone()).collect());
+    let old = old.clone();
+    let apart = copies.iter().filter(is_apart).map(|(place, _)| place.clone()).collect();
     survey.apart = apart;
     Ok(Some(old))
 }

@@ -120,7 +120,8 @@ impl Recoverer {
         let (journal, history) = ArchivedJournal::open(archive, Timeline::from(old), source.end).await?;
         let content = replay(Arc::new(journal), &history, env, self.timeout * LONG).await?;
         let written_ms = survey.archived().and_then(|it| it.last.as_ref()).map_or(0, |part| part.time_ms);
-        let (time_ms, known) = (reported_ms(content.state()).max(written_ms), known_adapters(content.state()));
+        let time_ms = reported_ms(content.state()).max(written_ms);
+        let known = known_adapters(content.state());
         Ok((content, Chosen { verified: source.end, source, time_ms, known }))
     }
 
@@ -135,7 +136,8 @@ impl Recoverer {
         env: &Env,
     ) -> Result<(Content, Chosen), SourceError> {
         let log = seen.logs.get(&source.place).context("it is not open")?;
-        let (history, mut verified) = (log.description(), log.committed());
+        let history = log.description();
+        let mut verified = log.committed();
         for Compared { place, end, is_equal } in self.compare(log, history, survey, seen).await? {
             if !is_equal {
                 return Err(SourceError::Differs(place, end));
@@ -148,7 +150,8 @@ impl Recoverer {
         let verified = hashed.map(|(_, position, _)| *position).fold(verified, Position::max);
         let log = Arc::new(log.clone());
         let (mut content, revision) = replay_through(log, &witnesses, verified, env, self.timeout * LONG).await?;
-        let (time_ms, known) = (reported_ms(content.state()), known_adapters(content.state()));
+        let time_ms = reported_ms(content.state());
+        let known = known_adapters(content.state());
         // Renumbering empties the member list of the state.
         content.members = content.state().members().cloned().collect();
         content.renumber_after(revision, self.site.now_ms()).await?;
@@ -165,7 +168,8 @@ impl Recoverer {
         survey: &Survey,
         seen: &Seen,
     ) -> anyhow::Result<Vec<Compared>> {
-        let (mut entries, range) = (Vec::new(), history.start..history.tail);
+        let mut entries = Vec::new();
+        let range = history.start..history.tail;
         let part = survey.archive_of(history.identity()).and_then(|it| it.last.as_ref());
         if let Some((archive, part)) = self.archive.as_ref().zip(part) {
             let runs = async { anyhow::Ok(timeout(self.timeout, archive.read(part)).await??) };

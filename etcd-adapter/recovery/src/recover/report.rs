@@ -186,7 +186,8 @@ pub fn listing(survey: &Survey, journal: Option<JournalIdentity>, skipped: &BTre
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Report { source, end, .. }, made) = (self, time(self.new.generation));
+        let Report { source, end, .. } = self;
+        let made = time(self.new.generation);
         writeln!(f, "Recovery of {made} UTC from {source}, up to position {end} ({}):", when(self.time_ms))?;
         self.notes.iter().try_for_each(|note| writeln!(f, "- {note}"))?;
         f.write_str(&self.loss())

@@ -193,7 +193,8 @@ impl Recoverer {
         if survey.answers().next().is_some() || survey.summaries().next().is_some() {
             outage.began_ms.get_or_insert_with(|| self.site.now_ms());
         }
-        let (name, continues) = (self.name.as_str(), self.continues.as_deref());
+        let name = self.name.as_str();
+        let continues = self.continues.as_deref();
         let plan = plan::plan(&mut survey, &Orders { name, mode: outage.mode, continues, skipped: &outage.skipped });
         let latest = survey.copies(name).into_iter().map(|(_, it)| it.identity).max_by_key(|it| it.generation);
         outage.listing = listing(&survey, latest, &outage.skipped);
@@ -262,7 +263,8 @@ impl Recoverer {
     /// Shows the copies, the plan and its loss. Returns an outcome if nothing more is to be done.
     async fn show(&self, outage: &mut Outage, survey: &Survey, plan: &Plan) -> Result<Option<Outcome>, Blocked> {
         self.fence(&plan.lost, survey.missing()).await?;
-        let (report, name) = (outage.report(survey, plan), &self.name);
+        let report = outage.report(survey, plan);
+        let name = &self.name;
         self.site.on_event(Event::Copies(report.as_ref().map_or(&outage.listing, |report| &report.notes)));
         outage.has_shown = true;
         if let (Step::HandOver, Some(report)) = (&plan.step, &report) {
@@ -487,7 +489,8 @@ impl Recoverer {
         self.fence(&plan.lost, survey.missing()).await?;
         self.check_loss(outage, survey, plan)?;
         outage.has_begun = true;
-        let (old, name) = (plan.old.identity, &self.name);
+        let old = plan.old.identity;
+        let name = &self.name;
         let Read { content, chosen, .. } = outage.read.as_mut().context("no source was read")?;
         // Adapters delete their old stores on this claim. `read.rs` caps `verified` at the end of the source, and
         // `read` overwrites what the source says about itself.

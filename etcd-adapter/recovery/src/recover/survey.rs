@@ -37,7 +37,16 @@ pub struct Survey {
 
 impl Default for Survey {
     fn default() -> Survey {
-        let (nodes, serving, adapters, expected, named, stores, logs, damaged, forked, apart) = Default::default();
+        let nodes = Default::default();
+        let serving = Default::default();
+        let adapters = Default::default();
+        let expected = Default::default();
+        let named = Default::default();
+        let stores = Default::default();
+        let logs = Default::default();
+        let damaged = Default::default();
+        let forked = Default::default();
+        let apart = Default::default();
         Survey { nodes, serving, adapters, expected, named, stores, logs, damaged, archive: Ok(None), forked, apart }
     }
 }
@@ -139,7 +148,8 @@ impl Known {
 
     /// Whether this is the other journal, or a replacement of it.
     pub fn continues(&self, other: &Known) -> bool {
-        let (own, other) = (self.identity, other.identity);
+        let own = self.identity;
+        let other = other.identity;
         own == other
             || own.generation > other.generation
                 && (own.lineage == other.lineage || self.replaces.contains(&other.lineage))

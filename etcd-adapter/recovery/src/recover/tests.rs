@@ -32,7 +32,8 @@ fn members(ids: [u64; 3]) -> Option<Members> {
 }
 
 fn empty(node_id: u64) -> NodeStatus {
-    let (NamedNode { name, address, .. }, initial_cluster) = (named(node_id), [1, 2, 3].map(named).to_vec());
+    let NamedNode { name, address, .. } = named(node_id);
+    let initial_cluster = [1, 2, 3].map(named).to_vec();
     NodeStatus { node_id, name, address, initial_cluster, list_hash: 7, uptime_ms: 9000, ..NodeStatus::default() }
 }
 
@@ -53,7 +54,8 @@ fn survey_of(nodes: impl IntoIterator<Item = NodeStatus>) -> Survey {
 
 /// The new cluster, after the survivor has retired.
 fn formed() -> Survey {
-    let (leaders, membership) = (vec![SeenLeader { node_id: 11, ago_ms: 0 }], members([11, 12, 13]));
+    let leaders = vec![SeenLeader { node_id: 11, ago_ms: 0 }];
+    let membership = members([11, 12, 13]);
     let new = |id| NodeStatus {
         cluster_id: "new".into(),
         membership: membership.clone(),
@@ -66,7 +68,10 @@ fn formed() -> Survey {
 }
 
 fn summary(name: &str, applied: u64) -> Summary {
-    let (name, cluster_id, key, served) = (name.into(), "old".into(), old().key, Some(applied));
+    let name = name.into();
+    let cluster_id = "old".into();
+    let key = old().key;
+    let served = Some(applied);
     Summary { name, cluster_id, key, lineage: 1, generation: 10, applied, served, ..Summary::default() }
 }
 
@@ -86,10 +91,14 @@ impl Survey {
 
     fn with_log(mut self, term: u64, start: u64, tail: u64) -> Survey {
         let base = futures::executor::block_on(MemoryJournal::new(NAME).describe()).unwrap();
-        let (id, cluster_id, start, tail) = (JournalId(5), "old".into(), Position(start), Position(tail));
+        let id = JournalId(5);
+        let cluster_id = "old".into();
+        let start = Position(start);
+        let tail = Position(tail);
         let description =
             Description { id, cluster_id, lineage: Lineage(1), generation: 10, term, start, tail, ..base };
-        let (place, committed) = (log_place(term), Position(40));
+        let place = log_place(term);
+        let committed = Position(40);
         self.logs.push(Log {
             place,
             is_running: false,
@@ -261,7 +270,8 @@ fn nothing_is_lost_only_if_every_known_adapter_says_so() {
         assert_eq!(report.record().is_lossy, report.verdict != Verdict::NothingLost);
         (report.verdict, report.unheard.join(","))
     };
-    let (one, may) = (|| formed().with(summary("a", 60)), |names: &str| (Verdict::MayBeLost, names.to_owned()));
+    let one = || formed().with(summary("a", 60));
+    let may = |names: &str| (Verdict::MayBeLost, names.to_owned());
     let killed = |served| one().with(Summary { served, ..summary("b", 50) });
     assert_eq!(verdict(&["a", "b"], killed(Some(55))), (Verdict::NothingLost, String::new()));
     assert_eq!(verdict(&["a", "b"], one()), may("b"));
@@ -281,7 +291,10 @@ async fn log_with(first: &'static str, later: &[&'static str]) -> Arc<dyn ReadJo
     let journal = MemoryJournal::new(NAME);
     let mut producers = Vec::new();
     for nonce in [1, 2] {
-        let (name, peer_urls, client_urls, replaces) = (format!("a{nonce}"), Vec::new(), Vec::new(), Position::NONE);
+        let name = format!("a{nonce}");
+        let peer_urls = Vec::new();
+        let client_urls = Vec::new();
+        let replaces = Position::NONE;
         let hello = Hello { name, peer_urls, client_urls, nonce, replaces, level: LEVEL, node: None };
         producers.push(journal.append(Entry::new(encode(&EntryBody::hello(hello)))).await.unwrap());
     }

@@ -41,7 +41,8 @@ pub async fn run<Guard>(
     destination.check_name(&content).await?;
     destination.announce_loss(&mut print);
     let published = publish(destination, &mut content).await?;
-    let (name, generation) = (destination.name(), published.description.generation);
+    let name = destination.name();
+    let generation = published.description.generation;
     print(format!("The journal `{name}` is published, as of {} UTC.", time(generation)));
     if let Some(closed) = &published.closed {
         print(format!("The journal that had this name is closed, and kept as `{}` until you delete it.", closed.name));

@@ -68,7 +68,8 @@ impl Destination {
     /// name. Its adapters would not follow, so the restore would only seem to succeed.
     pub async fn check_name(&self, content: &Content) -> anyhow::Result<()> {
         let Some(source) = content.source.filter(|_| self.kind == FillingKind::Replacement) else { return Ok(()) };
-        let (name, journals) = (&self.name, self.cluster.admin().list().await?);
+        let name = &self.name;
+        let journals = self.cluster.admin().list().await?;
         let own = journals.iter().find(|it| {
             it.stage == Stage::Published
                 && (it.lineage, it.generation) == (source.journal.lineage, source.journal.generation)

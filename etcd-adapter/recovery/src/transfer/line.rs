@@ -44,7 +44,9 @@ impl<W: Write> Line<W> {
             return;
         }
         self.printed = now;
-        let (step, total, took) = (self.step, self.total_bytes, now - self.began);
+        let step = self.step;
+        let total = self.total_bytes;
+        let took = now - self.began;
         match &mut self.output {
             Output::Bar(bar) => bar.draw(&ProgressLine { step, done: bytes, total, took, unit: ("MB", 1_000_000) }),
             Output::Lines(out) => {
@@ -71,7 +73,8 @@ mod tests {
 
     #[test]
     fn a_terminal_gets_a_bar_and_a_log_gets_fewer_lines() {
-        let (mut terminal, mut log) = (Vec::new(), Vec::new());
+        let mut terminal = Vec::new();
+        let mut log = Vec::new();
         read(Output::Bar(ProgressBar(&mut terminal)));
         read(Output::Lines(&mut log));
         let bars =

@@ -62,7 +62,8 @@ pub async fn report(
 
 /// Counts the writes of clients from `from` to the journal's end. `None` if some entries cannot be read.
 async fn count_writes(cluster: &Cluster, journal: &Description, from: Position) -> Option<usize> {
-    let (mut next, mut writes) = (from, 0);
+    let mut next = from;
+    let mut writes = 0;
     let mut runs = cluster.journal_with_id(journal.id).tail(from).await.ok()?;
     while next < journal.tail {
         let run = timeout(RUN_TIMEOUT, runs.next()).await.ok()??.ok()?;

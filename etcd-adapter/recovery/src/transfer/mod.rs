@@ -88,7 +88,9 @@ impl Content {
     /// The revision, and the numbers of keys, leases and users, for messages.
     pub fn summary(&self) -> String {
         let state = self.state();
-        let (keys, leases, users) = (state.index().live(), state.leases().len(), state.auth().users().len());
+        let keys = state.index().live();
+        let leases = state.leases().len();
+        let users = state.auth().users().len();
         format!("revision {}, {keys} keys, {leases} leases and {users} users", state.revision())
     }
 
@@ -99,7 +101,8 @@ impl Content {
     }
 
     fn new(store: Store, state: State) -> Content {
-        let (members, replaces) = (Vec::new(), Vec::new());
+        let members = Vec::new();
+        let replaces = Vec::new();
         Content { state, store, log_end: None, source: None, generation_above: 0, members, replaces }
     }
 
@@ -112,7 +115,9 @@ impl Content {
         progress: Progress<'_>,
     ) -> anyhow::Result<Content> {
         let mut restore = Restore::import(reader.imported.clone());
-        let (mut part, mut part_bytes, mut done) = (Vec::new(), 0, Done::default());
+        let mut part = Vec::new();
+        let mut part_bytes = 0;
+        let mut done = Done::default();
         loop {
             let rows = reader.rows()?;
             let is_last = rows.is_empty();
@@ -154,7 +159,8 @@ impl Content {
     /// But the next leader may have given their revisions to other values of the same keys, and a client that has seen
     /// those would take its copy for the current one.
     pub async fn renumber_after(&mut self, revision: Revision, now_ms: u64) -> anyhow::Result<()> {
-        let (mut from, mut keys) = (At::start_of(revision + 1), BTreeSet::new());
+        let mut from = At::start_of(revision + 1);
+        let mut keys = BTreeSet::new();
         while let Some(rows) = self.rows(&mut from)? {
             keys.extend(
                 rows.iter().filter_map(|row| self.state.index().live_version(&row.key)).map(|it| it.0.to_vec()),
@@ -168,7 +174,8 @@ impl Content {
         state.move_to(state.cluster(), state.applied());
         let raise = generation::first_entry(state.generation() + 1, state.revision(), now_ms);
         apply(state, state.applied(), &raise, store)?;
-        let (raised, count) = (state.revision(), keys.len());
+        let raised = state.revision();
+        let count = keys.len();
         let put = |key: Vec<u8>| Put { key: key.into(), ignore_value: true, ignore_lease: true, ..Put::default() };
         let puts = keys.into_iter().map(|key| anyhow::Ok(Command::Put(put(key))));
         self.follow(puts, Done::default(), &mut |_, _| ()).await?;
@@ -187,15 +194,18 @@ impl Content {
         progress: Progress<'_>,
     ) -> anyhow::Result<()> {
         let Content { state, store, .. } = self;
-        let (name, replaces) = ("import".to_owned(), Position::NONE);
-        let (peer_urls, client_urls) = (Vec::new(), Vec::new());
+        let name = "import".to_owned();
+        let replaces = Position::NONE;
+        let peer_urls = Vec::new();
+        let client_urls = Vec::new();
         let hello = Hello { name, peer_urls, client_urls, nonce: 1, replaces, level: LEVEL, node: None };
         let producer = state.applied();
         apply(state, producer, &EntryBody::hello(hello), store)?;
         let origin = Origin { journal: 0, entry: Position::NONE, checksum: 0, dispute: None };
         let mut batch = Batch::default();
         for (command, seq) in log.zip(1..) {
-            let (commands, callers) = (vec![command?], Vec::new());
+            let commands = vec![command?];
+            let callers = Vec::new();
             let body = EntryBody { producer, seq, level: 1, status_report: None, commands, callers };
             let position = state.applied();
             let applied = apply(state, position, &body, &Staged { store, batch: &batch })?;
@@ -256,7 +266,8 @@ impl Content {
 
     /// The present versions of the keys that `wants` accepts.
     pub fn live_rows(&self, wants: impl Fn(&[u8]) -> bool) -> anyhow::Result<Vec<Row>> {
-        let (all, mut places) = (KeyRange::new(Bytes::new(), Bytes::from_static(b"\0")), Vec::new());
+        let all = KeyRange::new(Bytes::new(), Bytes::from_static(b"\0"));
+        let mut places = Vec::new();
         self.state.index().walk(&all, At::end_of(self.state.revision()), None, usize::MAX, &mut |key, version| {
             places.extend(wants(key).then_some(version.at));
             true
@@ -279,7 +290,8 @@ impl Content {
 
     /// etcd's `HashKV` at a revision that is readable.
     pub fn hash_kv(&self, revision: Revision) -> anyhow::Result<KvHash> {
-        let (mut hash, mut from) = (HashKv::new(revision, self.state.compact_revision()), At::default());
+        let mut hash = HashKv::new(revision, self.state.compact_revision());
+        let mut from = At::default();
         while let Some(rows) = self.rows(&mut from)? {
             rows.iter().for_each(|row| hash.row(self.state.index(), row));
         }
@@ -289,7 +301,9 @@ impl Content {
     /// Writes an etcd database, as `etcdctl snapshot save` does. The rows are read twice, because the first pages of
     /// the file depend on the lengths of all rows.
     pub fn write_file(&self, file: &mut impl Write, progress: Progress<'_>) -> anyhow::Result<()> {
-        let (mut from, mut lengths, mut buffer) = (At::default(), Vec::new(), Vec::new());
+        let mut from = At::default();
+        let mut lengths = Vec::new();
+        let mut buffer = Vec::new();
         while let Some(rows) = self.rows(&mut from)? {
             lengths.extend(rows.iter().map(|row| {
                 buffer.clear();
@@ -308,7 +322,8 @@ impl Content {
             revision: self.state.revision(),
         });
         let mut writer = Writer::new(&self.state, term, stamp, lengths.into_iter(), Checksum::sha256(), &mut buffer);
-        let (mut from, mut done) = (At::default(), Done::default());
+        let mut from = At::default();
+        let mut done = Done::default();
         while let Some(rows) = self.rows(&mut from)? {
             writer.rows(&rows, &mut buffer);
             file.write_all(&buffer)?;
@@ -340,7 +355,8 @@ impl Content {
             writer.send(pieces).await?;
             anyhow::Ok(writer.flush().await?)
         };
-        let (mut from, mut done) = (At::default(), Done::default());
+        let mut from = At::default();
+        let mut done = Done::default();
         let mut encode = || {
             let (Some(rows), mut pieces) = (self.rows(&mut from)?, Vec::new()) else { return anyhow::Ok(None) };
             for row in &rows {
@@ -398,7 +414,8 @@ pub async fn unless_stopped<T>(step: impl Future<Output = anyhow::Result<T>>) ->
 
 /// Runs the work to completion. Returns `None` if the process receives SIGTERM or SIGINT first.
 pub async fn until_stopped<T>(work: impl Future<Output = T>) -> anyhow::Result<Option<T>> {
-    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
     Ok(tokio::select! {
         done = work => Some(done),
         _ = terminate.recv() => None,

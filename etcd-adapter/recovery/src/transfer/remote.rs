@@ -127,7 +127,8 @@ pub async fn log_in(channel: Channel, user: Option<&str>) -> anyhow::Result<Opti
     let Some(user) = user else { return Ok(None) };
     let (name, password) = user.split_once(':').context("write --user as NAME:PASSWORD")?;
     let login = AuthenticateRequest { name: name.into(), password: password.into() };
-    let (mut client, mut tries) = (AuthClient::new(channel), 1);
+    let mut client = AuthClient::new(channel);
+    let mut tries = 1;
     loop {
         match timeout(TIMEOUT, client.authenticate(login.clone())).await.context("no answer")? {
             Ok(answer) => return Ok(Some(answer.into_inner().token.parse()?)),

@@ -113,7 +113,9 @@ impl<F: Fn(Event<'_>)> History<F> {
 
     /// Updates the newest deletions. `item` is the new version, or the last one of a deleted key.
     fn note(&self, change: &Change<'_>, kind: Kind, previous: Option<&Item>, item: &Item) {
-        let (key, position, time_ms) = (&change.row.key, change.position, change.time_ms);
+        let key = &change.row.key;
+        let position = change.position;
+        let time_ms = change.time_ms;
         let Seen { newest, entry } = &mut *self.seen.lock();
         if entry.0 != position {
             *entry = (position, BTreeMap::new());
@@ -123,8 +125,10 @@ impl<F: Fn(Event<'_>)> History<F> {
         let begins = counts && !previous.is_some_and(Item::is_deleting);
         let is_over = |it: &Deletions| it.is_undone || it.open.is_empty() && time_ms.abs_diff(it.last.1) > QUIET_MS;
         if newest.as_ref().map_or(counts, |it| begins && is_over(it)) {
-            let (began, last) = (End { until: position, time_ms: Some(time_ms) }, (position, time_ms));
-            let (open, before) = (BTreeSet::new(), entry.1.clone());
+            let began = End { until: position, time_ms: Some(time_ms) };
+            let last = (position, time_ms);
+            let open = BTreeSet::new();
+            let before = entry.1.clone();
             *newest = Some(Deletions { began, younger: 0, may_be_cut: false, last, open, is_undone: false, before });
         }
         let Some(newest) = newest else { return };

@@ -168,7 +168,8 @@ impl Undelete {
     async fn read_live(&self, target: &Target) -> anyhow::Result<Items> {
         let Undelete { selection, old, .. } = self;
         let mut live = target.get(old.keys()).await?;
-        let (mut related, mut kinds) = (self.owners.clone(), BTreeMap::<_, BTreeSet<_>>::new());
+        let mut related = self.owners.clone();
+        let mut kinds = BTreeMap::<_, BTreeSet<_>>::new();
         for (key, item) in old {
             let kind = selection.place(key).kind;
             if !kind.is_empty() && !live.contains_key(key) && selection.transient_kind(key, item).is_none() {

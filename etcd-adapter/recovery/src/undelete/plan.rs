@@ -125,7 +125,8 @@ impl Plan {
 pub(super) fn exact(old: &Items, live: &Items) -> Plan {
     let mut plan = Plan::default();
     for key in old.keys().chain(live.keys()).collect::<BTreeSet<_>>() {
-        let (then, now) = (old.get(key), live.get(key));
+        let then = old.get(key);
+        let now = live.get(key);
         if then.or(now).is_some_and(|item| item.has_lease) {
             *plan.transient.entry("keys with leases").or_default() += 1;
         } else if then.zip(now).is_some_and(|(then, now)| then.bytes == now.bytes && !now.has_lease) {
@@ -134,7 +135,8 @@ pub(super) fn exact(old: &Items, live: &Items) -> Plan {
             let is_doomed =
                 |it: &Object| it.is_deleting && ["Namespace", "CustomResourceDefinition"].contains(&&*it.kind);
             plan.doomed.extend(then.and_then(Item::object).is_some_and(is_doomed).then(|| key.clone()));
-            let (value, revision) = (then.map(|it| it.bytes.clone()), now.map_or(0, |it| it.modified));
+            let value = then.map(|it| it.bytes.clone());
+            let revision = now.map_or(0, |it| it.modified);
             plan.add(vec![Write { key: key.clone(), value, revision }], false);
         }
     }
@@ -234,7 +236,8 @@ impl<'a> Planner<'a> {
     /// owners exists. Objects that own each other stay, because nothing drops the first of them.
     fn drop_orphans(&mut self) -> Parents<'a> {
         let Planner { selection, old, live, .. } = *self;
-        let (then, now) = (Owners::among(selection, old), Owners::among(selection, live));
+        let then = Owners::among(selection, old);
+        let now = Owners::among(selection, live);
         let parents: Parents<'a> = old.iter().map(|(key, item)| (key, then.of(key, item))).collect();
         loop {
             let why = |key: &Bytes, item: &Item| {
@@ -299,7 +302,8 @@ impl<'a> Planner<'a> {
             containers.extend(selection.namespace_of(key));
             if let Some(definition) = selection.definition_of(key) {
                 let version = item.object().and_then(|it| Some(it.api_version.split_once('/')?.1.to_owned()));
-                let (name, found) = (printable(&definition), self.future(&definition));
+                let name = printable(&definition);
+                let found = self.future(&definition);
                 match (found.map(Item::object), version) {
                     (None, _) => refusals.push(format!("the definition of {kind} is missing: add the key {name}")),
                     (Some(Some(it)), Some(version)) if !it.versions.contains(&version) => refusals.push(format!(
@@ -336,7 +340,8 @@ impl<'a> Planner<'a> {
         let selection = self.selection;
         let keys: Vec<&Bytes> = self.wanted.keys().copied().collect();
         let index = |key: &Bytes| keys.binary_search(&key).ok();
-        let (mut ranks, mut edges) = (Vec::new(), Vec::new());
+        let mut ranks = Vec::new();
+        let mut edges = Vec::new();
         for (number, key) in keys.iter().enumerate() {
             let place = selection.place(key);
             let namespace = selection.namespace_of(key).filter(|_| WITH_NAMESPACE.contains(&(place.kind, place.name)));
@@ -383,7 +388,8 @@ enum Rank {
 /// The connected components of a graph whose edges lead from owners to dependents. Within each, owners come first, and
 /// the members of cycles come last, with their dependents.
 fn families(count: usize, edges: &[(usize, usize)]) -> Vec<Vec<usize>> {
-    let (mut dependents, mut relatives) = (vec![Vec::new(); count], vec![Vec::new(); count]);
+    let mut dependents = vec![Vec::new(); count];
+    let mut relatives = vec![Vec::new(); count];
     let mut waiting = vec![0usize; count];
     for &(owner, dependent) in edges {
         dependents[owner].push(dependent);
@@ -392,7 +398,8 @@ fn families(count: usize, edges: &[(usize, usize)]) -> Vec<Vec<usize>> {
         waiting[dependent] += 1;
     }
     let mut turns = vec![usize::MAX; count];
-    let (mut ready, mut turn): (Vec<_>, _) = ((0..count).filter(|node| waiting[*node] == 0).collect(), 0);
+    let mut ready: Vec<_> = (0..count).filter(|node| waiting[*node] == 0).collect();
+    let mut turn = 0;
     while let Some(&node) = ready.get(turn) {
         turns[node] = turn;
         turn += 1;
@@ -401,9 +408,11 @@ fn families(count: usize, edges: &[(usize, usize)]) -> Vec<Vec<usize>> {
             ready.extend((waiting[dependent] == 0).then_some(dependent));
         }
     }
-    let (mut is_seen, mut families) = (vec![false; count], Vec::new());
+    let mut is_seen = vec![false; count];
+    let mut families = Vec::new();
     for first in 0..count {
-        let (mut family, mut next) = (Vec::new(), vec![first]);
+        let mut family = Vec::new();
+        let mut next = vec![first];
         while let Some(node) = next.pop() {
             if !std::mem::replace(&mut is_seen[node], true) {
                 family.push(node);

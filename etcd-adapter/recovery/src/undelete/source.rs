@@ -44,7 +44,8 @@ pub struct Window {
 impl Source {
     pub async fn of_journal(journal: Arc<dyn ReadJournal>) -> anyhow::Result<Source> {
         let end = end_in_journal(&*journal, Moment::Newest).await?;
-        let (description, start) = (journal.describe().await?, bounds(&*journal).await?.start);
+        let description = journal.describe().await?;
+        let start = bounds(&*journal).await?.start;
         let checkpoints = description.checkpoints.iter().filter_map(|it| Some(it.registered?.position));
         let mut bases: Vec<_> = checkpoints.chain([Position::NONE]).collect();
         bases.retain(|base| (start..=end.until).contains(&base.next()));

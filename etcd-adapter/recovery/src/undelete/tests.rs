@@ -158,8 +158,8 @@ fn each_skipped_key_has_its_reason() {
     });
     let by_hand =
         with("services/endpoints/shop/by-hand", |it| it["metadata"]["managedFields"] = json!([{ "manager": "helm" }]));
-    let (mut leased, mut other) =
-        (plain("a/shop/leased"), with("a/shop/replaced", |it| it["metadata"]["uid"] = "new".into()));
+    let mut leased = plain("a/shop/leased");
+    let mut other = with("a/shop/replaced", |it| it["metadata"]["uid"] = "new".into());
     (leased.1.has_lease, other.1.created) = (true, 9);
     let old = [
         plain("pods/shop/bare"),
@@ -261,19 +261,22 @@ enum Did {
 
 /// The newest deletions after these changes of the `initial` keys. A change's position is its time in seconds.
 fn newest(initial: &[Pair], changes: Vec<(u64, Did)>) -> Option<Deletions> {
-    let (history, mut items) = (History::new(shop(), Position::NONE, |_| ()), Items::from_iter(initial.to_vec()));
+    let history = History::new(shop(), Position::NONE, |_| ());
+    let mut items = Items::from_iter(initial.to_vec());
     for (second, did) in changes {
         let (key, new) = match did {
             Did::Put((key, item)) => (key, Some(item)),
             Did::Delete(path) => (raw(path, "").0, None),
         };
         let row = |item: Option<Item>| {
-            let (version, value) = (item.is_some().into(), item.map(|it| it.bytes).unwrap_or_default());
+            let version = item.is_some().into();
+            let value = item.map(|it| it.bytes).unwrap_or_default();
             Row { at: At::default(), key: key[..].into(), value, create: 5, version, lease: 0 }
         };
         let previous = items.remove(&key).map(|item| row(Some(item)));
         items.extend(new.clone().map(|item| (key.clone(), item)));
-        let (position, time_ms) = (Position(second), 1000 * second);
+        let position = Position(second);
+        let time_ms = 1000 * second;
         history.on_change(Change { position, time_ms, user: "", row: &row(new), previous });
     }
     history.newest()
@@ -282,7 +285,10 @@ fn newest(initial: &[Pair], changes: Vec<(u64, Did)>) -> Option<Deletions> {
 #[test]
 fn the_proposed_moment_is_before_the_newest_deletions() {
     use Did::{Delete, Put};
-    let (a, b, c, pod) = ("a/shop/a", "a/shop/b", "a/shop/c", "pods/shop/p");
+    let a = "a/shop/a";
+    let b = "a/shop/b";
+    let c = "a/shop/c";
+    let pod = "pods/shop/p";
     let initial = [SHOP, a, b, c, pod].map(plain);
     let began = |changes| newest(&initial, changes).map(|it| it.began.until.0);
     assert_eq!(began(vec![(1, Delete(pod))]), None);
@@ -305,7 +311,8 @@ fn the_proposed_moment_is_before_the_newest_deletions() {
 
 #[tokio::test]
 async fn a_moment_in_a_gap_or_after_the_end_is_refused() {
-    let (journal, archive) = (MemoryJournal::new("gap"), Archive::open("memory:///gap").unwrap());
+    let journal = MemoryJournal::new("gap");
+    let archive = Archive::open("memory:///gap").unwrap();
     for minute in 1..=30 {
         journal.set_clock(move || 60_000 * minute);
         journal.append(Entry::new("x")).await.unwrap();
@@ -313,7 +320,8 @@ async fn a_moment_in_a_gap_or_after_the_end_is_refused() {
     let timeline = archive.begin(&journal.describe().await.unwrap()).await.unwrap();
     let all = journal.tail(Position(1)).await.unwrap().next().await.unwrap().unwrap();
     for entries in [&all.entries[..5], &all.entries[5..10], &all.entries[20..]] {
-        let (from, to) = (entries[0].position, entries[entries.len() - 1].position.next());
+        let from = entries[0].position;
+        let to = entries[entries.len() - 1].position.next();
         let run = Run { from, to, entries: entries.to_vec(), ..all.clone() };
         archive.write(&archive.entries(timeline), vec![run]).await.unwrap();
     }

@@ -75,7 +75,8 @@ impl World {
     /// Puts these values while an archiver runs, and returns the results of [`World::put`]. Waits for the archiver more
     /// often than a checkpoint is due, so that no entry is trimmed before it is archived.
     pub async fn put_without_gap(&self, archive: &Archive, values: Range<usize>) -> Vec<(u64, i64)> {
-        let (timeline, mut puts) = (self.timeline().await, Vec::new());
+        let timeline = self.timeline().await;
+        let mut puts = Vec::new();
         for value in values {
             if puts.len().is_multiple_of(25) {
                 let tail = self.journal.check_tail().await.unwrap().tail;
@@ -100,7 +101,9 @@ impl World {
     ) -> JoinHandle<()> {
         let journal = self.journal.clone();
         let open: Open = Arc::new(move |_| Found::of(journal.clone()).boxed());
-        let (name, every, metrics) = ("archived".parse().unwrap(), Duration::from_millis(20), self.metrics.clone());
+        let name = "archived".parse().unwrap();
+        let every = Duration::from_millis(20);
+        let metrics = self.metrics.clone();
         let copier = Copier { open, name, archive: archive.clone(), every, checkpoint_every, keep, metrics };
         tokio::spawn(async move { copier.run(std::future::pending()).await.unwrap() })
     }
@@ -144,7 +147,8 @@ pub async fn restored(archive: &Archive, timeline: Timeline, time_ms: u64) -> an
 pub async fn any_moment_is_restored(archive: &Archive) {
     let world = World::begin().await;
     let copying = world.archive(archive);
-    let (timeline, mut puts) = (world.timeline().await, world.put_without_gap(archive, 0..300).await);
+    let timeline = world.timeline().await;
+    let mut puts = world.put_without_gap(archive, 0..300).await;
     until(archive, timeline, |contents| !contents.checkpoints.is_empty()).await;
     // The adapter writes the next checkpoint only when the new entries together are larger than the last checkpoint.
     // That checkpoint may hold all 300 puts, so write more than 300 new ones.

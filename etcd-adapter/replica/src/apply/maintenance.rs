@@ -54,7 +54,9 @@ impl Applier {
     /// clients, because afterwards a client might still be reading that data.
     pub async fn clear(&mut self) -> Result<(), End> {
         let Some((_, floor)) = self.compactions.drain(..).next_back() else { return Ok(()) };
-        let (state, store, metrics) = (self.state.clone(), self.store.clone(), self.metrics.clone());
+        let state = self.state.clone();
+        let store = self.store.clone();
+        let metrics = self.metrics.clone();
         let depth = if self.is_short_of_space() { Depth::Full } else { Depth::Normal };
         self.view.will_forget(floor);
         let cleared = self.drive.run(move || {
@@ -92,8 +94,10 @@ impl Applier {
         let due = self.store.unflushed_bytes() > FLUSH_BYTES || self.last_flush.elapsed() > FLUSH_EVERY;
         if due && !self.flushing.swap(true, Ordering::AcqRel) {
             self.last_flush = Instant::now();
-            let (store, apply_status) = (self.store.clone(), self.apply_status.clone());
-            let (flushing, view) = (self.flushing.clone(), self.view.clone());
+            let store = self.store.clone();
+            let apply_status = self.apply_status.clone();
+            let flushing = self.flushing.clone();
+            let view = self.view.clone();
             let metrics = self.metrics.clone();
             // Flush in the background, because apply must not wait for it.
             self.drive.begin(move || {
@@ -121,7 +125,8 @@ impl Applier {
         if self.sweep.as_ref().is_none_or(|sweep| sweep.is_finished())
             && let Some((since, floor, depth)) = self.next_sweep()
         {
-            let (flushing, metrics) = (self.flushing.clone(), self.metrics.clone());
+            let flushing = self.flushing.clone();
+            let metrics = self.metrics.clone();
             let sweep = sweep(self.view.clone(), (floor, depth), since, flushing, metrics, self.drive);
             self.sweep = Some(AbortOnDropHandle::new(tokio::spawn(sweep)));
         }
@@ -151,7 +156,8 @@ impl Applier {
 
     /// Lets the index forget some of the revisions that a compaction made unreadable.
     fn forget(&mut self) -> Result<(), End> {
-        let (after, requested) = (self.forget_after, self.store.requested_sweep());
+        let after = self.forget_after;
+        let requested = self.store.requested_sweep();
         let is_due = |&(applied, floor): &(Instant, i64)| applied.elapsed() >= after || floor <= requested;
         if self.forgetting.is_none() && self.compactions.front().is_some_and(is_due) {
             // A compaction is ready only once it is flushed. Otherwise a crash could undo the compaction, and leave

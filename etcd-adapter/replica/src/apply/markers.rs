@@ -55,7 +55,9 @@ impl Applier {
         self.snapshots.serve(Some(checkpoint), &self.view)?;
         self.votes.lock().begin(marker);
         let mut hash = self.view.with_state(ContentHash::new);
-        let (view, proposer, walk) = (self.view.clone(), subscribers.proposer.clone(), self.snapshots.walk());
+        let view = self.view.clone();
+        let proposer = subscribers.proposer.clone();
+        let walk = self.snapshots.walk();
         let stop = CancellationToken::new();
         // Replacing the guard cancels the hash computation for an earlier marker, if it is still running. That hash is
         // no longer needed, because this checkpoint replaces the earlier one.

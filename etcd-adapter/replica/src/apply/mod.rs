@@ -171,7 +171,9 @@ pub struct Applier {
 
 impl Applier {
     pub fn new(state: State, store: Store, journal: u64, drive: Drive) -> Applier {
-        let (applied, hash, compacted) = (state.applied(), state.hash(), state.compact_revision());
+        let applied = state.applied();
+        let hash = state.hash();
+        let compacted = state.compact_revision();
         let cleared = state.logical_bytes();
         let history = History::new(applied, state.producers().keys().copied());
         let state = Arc::new(RwLock::new(state));
@@ -231,7 +233,8 @@ impl Applier {
     /// Sets the services that apply notifies from now on.
     pub fn notify(&mut self, subscribers: Subscribers) {
         {
-            let (now, state) = (Instant::now(), self.state.read());
+            let now = Instant::now();
+            let state = self.state.read();
             let mut clock = subscribers.leases.lock();
             state.leases().iter().for_each(|(id, lease)| clock.on_renewal(*id, lease.ttl, lease.renewed_at, now));
             state.producers().iter().for_each(|(id, producer)| clock.expect_producer(*id, producer.last_entry));
@@ -378,7 +381,8 @@ impl Applier {
             }
             for entry in run.entries {
                 self.work.enter(entry.position);
-                let (mut marker, replay_began) = (None, self.subscribers.is_none().then(Instant::now));
+                let mut marker = None;
+                let replay_began = self.subscribers.is_none().then(Instant::now);
                 match self.apply_entry(&entry, &mut pending.batch) {
                     Ok(Some((body, applied))) => {
                         marker = markers::marker(&body, &applied);
@@ -438,7 +442,8 @@ impl Applier {
             let mut state = self.state.write();
             state.advance(applied);
             state.set_published(self.view.revision());
-            let (published, hash) = (Published::of(&state), state.hash());
+            let published = Published::of(&state);
+            let hash = state.hash();
             if let Some((entry, checksum)) = origin {
                 let origin = Origin { journal: self.journal, entry, checksum, dispute: self.history.dispute() };
                 let sealed = batch.seal(&state, origin);
@@ -617,7 +622,9 @@ impl Applier {
                 }
             }
         } else if Some(body.producer) == self.own {
-            let (producer, seq, position) = (body.producer, applied.seq, applied.position);
+            let producer = body.producer;
+            let seq = applied.seq;
+            let position = applied.position;
             match applied.outcome {
                 Outcome::Taken => own_entries.push(AppliedEntry::Applied { producer, seq, replies: applied.replies }),
                 Outcome::Skipped(Skipped::NotLive) => {}

@@ -48,7 +48,8 @@ async fn read(journal: &MemoryJournal, from: Position, tail: Position) -> Run {
 
 /// The payloads of another adapter: its `Hello`, and an entry for each list of commands.
 fn payloads(commands: impl IntoIterator<Item = Vec<Command>>) -> Vec<Bytes> {
-    let (peer_urls, client_urls) = (Vec::new(), Vec::new());
+    let peer_urls = Vec::new();
+    let client_urls = Vec::new();
     let hello =
         Hello { name: "b".into(), peer_urls, client_urls, nonce: 1, replaces: Position::NONE, level: 1, node: None };
     let entry = |(commands, seq)| EntryBody {
@@ -178,7 +179,8 @@ async fn a_replay_drops_compacted_rows() {
 /// could run but never be rebuilt.
 #[tokio::test(start_paused = true)]
 async fn a_replay_drops_compacted_rows_when_space_is_short() {
-    let (journal, dir) = (MemoryJournal::new("replaying"), tempfile::tempdir().unwrap());
+    let journal = MemoryJournal::new("replaying");
+    let dir = tempfile::tempdir().unwrap();
     for payload in payloads([vec![put("k"); 10], vec![Command::Compact { revision: 11 }]]) {
         journal.append(Entry::new(payload)).await.unwrap();
     }
@@ -256,7 +258,8 @@ async fn another_leader_of_the_journal_interrupts_the_lease_clock() {
     let leases = subscribers.leases.clone();
     applier.notify(subscribers);
     let mut apply_in_term = |term| {
-        let (from, to) = (applier.view.applied(), applier.view.applied().next());
+        let from = applier.view.applied();
+        let to = applier.view.applied().next();
         applier.apply(vec![Run { from, to, entries: Vec::new(), watermark: to, term, mark: None }]).unwrap();
     };
     let expires = async || {
@@ -296,7 +299,8 @@ async fn a_producer_that_left_no_longer_disputes() {
     };
     // The producer declares itself gone here. Any other producer could do so with the same effect.
     let gone = Command::Gone { producer, last_entry: Position(2) };
-    let (status_report, gone) = (entry(1, Some(wrong), Vec::new()), entry(2, None, vec![gone]));
+    let status_report = entry(1, Some(wrong), Vec::new());
+    let gone = entry(2, None, vec![gone]);
     applier.apply(vec![run(producer, &payloads([]))]).unwrap();
     applier.own = Some(Position(9));
     let doubts = |applier: &Applier| {
@@ -356,7 +360,9 @@ async fn after_two_useless_replays_an_adapter_stays_up_disputed() {
 async fn one_adapter_that_agrees_does_not_permit_further_replays() {
     let mut applier = applier(Arc::new(Memory::new()));
     let hello = |name: &str, nonce| {
-        let (name, peer_urls, client_urls) = (name.to_owned(), Vec::new(), Vec::new());
+        let name = name.to_owned();
+        let peer_urls = Vec::new();
+        let client_urls = Vec::new();
         let hello = Hello { name, peer_urls, client_urls, nonce, replaces: Position::NONE, level: 1, node: None };
         command::encode(&EntryBody::hello(hello))
     };
@@ -364,7 +370,8 @@ async fn one_adapter_that_agrees_does_not_permit_further_replays() {
     applier.own = Some(Position(1));
     assert!(applier.replays.begin(1));
     let apply_report_of = |applier: &mut Applier, producer| {
-        let (applied, hash) = (applier.view.applied(), applier.apply_status.lock().hash);
+        let applied = applier.view.applied();
+        let hash = applier.apply_status.lock().hash;
         let status_report = StatusReport {
             applied,
             hash,
@@ -458,10 +465,13 @@ async fn a_content_hash_counts_for_the_next_producer_of_its_adapter() {
     let (proposer, _proposals) = Proposals::for_tests(Arc::new(MemoryJournal::new("confirming")));
     let mut applier = applier(Arc::new(Memory::new()));
     applier.notify(subscribers(&proposer));
-    let (marker, hash) = (Position(2), 7);
+    let marker = Position(2);
+    let hash = 7;
     let notes = [Note::Marker { checkpoint: JournalId(7) }, Note::Content { marker, hash }];
-    let (replaces, next) = (Position(1), Position(4));
-    let (peer_urls, client_urls) = (Vec::new(), Vec::new());
+    let replaces = Position(1);
+    let next = Position(4);
+    let peer_urls = Vec::new();
+    let client_urls = Vec::new();
     let hello = Hello { name: "b".into(), peer_urls, client_urls, nonce: 2, replaces, level: 1, node: None };
     let mut payloads = payloads(notes.map(|note| vec![note.command()]));
     payloads.push(command::encode(&EntryBody::hello(hello)));

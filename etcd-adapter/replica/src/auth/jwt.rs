@@ -97,7 +97,8 @@ impl Jwt {
                     "HS384" => hmac::HMAC_SHA384,
                     _ => hmac::HMAC_SHA512,
                 };
-                let (key, is_short) = (hmac::Key::new(algorithm, &secret), secret.len() < SECRET_BYTES_MIN);
+                let key = hmac::Key::new(algorithm, &secret);
+                let is_short = secret.len() < SECRET_BYTES_MIN;
                 return Ok(Jwt { method, key: Key::Secret { key, is_short }, ttl });
             }
             "RS256" => SignatureScheme::RSA_PKCS1_SHA256,
@@ -170,7 +171,8 @@ impl Jwt {
         }
         let claims = parse(claims)?;
         let time = |name: &str| claims.get(name).map(Value::as_f64);
-        let (ends, begins) = (time("exp").unwrap_or(Some(f64::MAX))?, time("nbf").unwrap_or(Some(0.0))?);
+        let ends = time("exp").unwrap_or(Some(f64::MAX))?;
+        let begins = time("nbf").unwrap_or(Some(0.0))?;
         if now as f64 >= ends || (now as f64) < begins {
             return None;
         }
@@ -251,7 +253,8 @@ fn to_fixed(asn1: &[u8], half: u8) -> Result<Vec<u8>, ErrorStack> {
 
 /// Verifies with OpenSSL, because ring lacks this curve.
 fn is_signed_on_p521(public: &[u8], message: &[u8], asn1: &[u8]) -> Result<bool, ErrorStack> {
-    let (curve, mut context) = (EcGroup::from_curve_name(Nid::SECP521R1)?, BigNumContext::new()?);
+    let curve = EcGroup::from_curve_name(Nid::SECP521R1)?;
+    let mut context = BigNumContext::new()?;
     let point = EcPoint::from_bytes(&curve, public, &mut context)?;
     let key = EcKey::from_public_key(&curve, &point)?;
     EcdsaSig::from_der(asn1)?.verify(&openssl::sha::sha512(message), &key)
@@ -274,7 +277,8 @@ mod tests {
             "EdDSA" => rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519),
             _ => rcgen::KeyPair::generate(),
         };
-        let (private, public) = (dir.path().join(format!("{method}.key")), dir.path().join(format!("{method}.pem")));
+        let private = dir.path().join(format!("{method}.key"));
+        let public = dir.path().join(format!("{method}.pem"));
         std::fs::write(&private, key.as_ref().unwrap().serialize_pem()).unwrap();
         std::fs::write(&public, key.unwrap().public_key_pem()).unwrap();
         Options {
@@ -314,7 +318,8 @@ mod tests {
             let key = openssl::pkey::PKey::ec_gen("secp521r1").unwrap();
             let file = tempfile::NamedTempFile::new().unwrap();
             std::fs::write(&file, key.private_key_to_pem_pkcs8().unwrap()).unwrap();
-            let (private_key, ttl) = (Some(file.path().to_owned()), Duration::from_secs(300));
+            let private_key = Some(file.path().to_owned());
+            let ttl = Duration::from_secs(300);
             Jwt::load(Options { method: "ES512".into(), public_key: None, private_key, ttl }).unwrap()
         };
         let jwt = load();
@@ -362,7 +367,8 @@ mod tests {
     #[test]
     fn keys_that_cannot_work_are_refused_at_once() {
         let dir = tempfile::tempdir().unwrap();
-        let (one, other) = (options("ES256", &dir), options("ES384", &dir));
+        let one = options("ES256", &dir);
+        let other = options("ES384", &dir);
         let error_of = |options: Options| Jwt::load(options).unwrap_err();
         assert!(error_of(Options { public_key: other.public_key, ..one }).contains("is not the public key of"));
         assert!(error_of(Options { method: "RS256".into(), ..options("ES256", &dir) }).contains("not a key for RS256"));

@@ -180,7 +180,8 @@ impl Sources<'_> {
             Ok(None) => return Ok(Local::Empty),
             Ok(Some(((origin, state), store))) => match self.check(origin, &state).await {
                 Ok(()) => {
-                    let (applied, revision) = (state.applied(), state.revision());
+                    let applied = state.applied();
+                    let revision = state.revision();
                     tracing::info!(%applied, revision, "the store is reopened");
                     return Ok(Local::Usable(store, Box::new(state)));
                 }
@@ -227,7 +228,8 @@ impl Sources<'_> {
     async fn load(&self, id: JournalId, checkpoint: Registered, new: Store) -> Result<State, CheckpointError> {
         let Registered { position, bytes, .. } = checkpoint;
         tracing::info!(%position, bytes, "loading a checkpoint");
-        let (journal, pieces) = (journal_key(self.description), self.journal.read_checkpoint(id));
+        let journal = journal_key(self.description);
+        let pieces = self.journal.read_checkpoint(id);
         let loading = Arc::new(Loading::new(position, bytes));
         let loaded = load::load(pieces, checkpoint, new, journal, self.drive, &loading);
         let (origin, state) = self.progress.follow(Step::Loading(loading.clone()), loaded).await?;

@@ -177,7 +177,8 @@ pub fn is_data_directory(dir: &Path) -> bool {
 /// Opens the store of a stopped adapter, or one that was set aside, and changes nothing there. No adapter can open the
 /// store until the returned one is dropped.
 pub fn read_stopped(data_dir: &Path) -> anyhow::Result<(JournalIdentity, Store, State)> {
-    let (directory, shown) = (Directory::below(data_dir), data_dir.display());
+    let directory = Directory::below(data_dir);
+    let shown = data_dir.display();
     let record = directory.record()?.with_context(|| format!("{shown} is not the data directory of an adapter"))?;
     // The process may have ended in the middle of `replace`.
     let dir = [&directory.store, &directory.new].into_iter().find(|dir| exists(dir));

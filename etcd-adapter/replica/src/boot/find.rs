@@ -233,7 +233,8 @@ impl Finder {
         if let Finder::Given(_) = self {
             return std::future::pending().await;
         }
-        let (own, past) = (record.identity, Past::Recorded(record));
+        let own = record.identity;
+        let past = Past::Recorded(record);
         loop {
             sleep(LOOK_EVERY).await;
             if !replica.has_lost_journal() {
@@ -314,7 +315,8 @@ impl Past {
 
 /// Checks that a journal is the recorded one, or a later replacement of it.
 pub(super) fn check_continues(record: &Record, description: &Description) -> Result<(), CannotContinue> {
-    let (name, own) = (&description.name, &record.identity);
+    let name = &description.name;
+    let own = &record.identity;
     if record.is_of(description) || description.is_replacement_of(own) {
         return Ok(());
     }
@@ -341,7 +343,8 @@ pub async fn is_unused(journal: &dyn ReadJournal) -> Result<bool, Error> {
         return Ok(false);
     }
     let read = async {
-        let (mut runs, mut reached) = (journal.tail(tail.start).await.ok()?, tail.start);
+        let mut runs = journal.tail(tail.start).await.ok()?;
+        let mut reached = tail.start;
         while reached < tail.tail {
             let run = runs.next().await?.ok()?;
             if !run.entries.is_empty() {

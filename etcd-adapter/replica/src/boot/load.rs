@@ -184,7 +184,8 @@ struct NewStore {
 impl NewStore {
     fn begin(store: Store, drive: Drive) -> Result<NewStore, CheckpointError> {
         let decoder = Decoder::new().map_err(Unreadable::from)?;
-        let (restore, records) = (Restore::new(), BTreeSet::new());
+        let restore = Restore::new();
+        let records = BTreeSet::new();
         let writer = Writer::begin(store, drive)?;
         Ok(NewStore { decoder, restore, records, writer, part: Vec::new(), bytes: 0, rows: 0 })
     }

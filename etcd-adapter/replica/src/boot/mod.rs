@@ -80,7 +80,8 @@ pub async fn boot(
     description: &Description,
     progress: &Progress,
 ) -> Result<Boot, End> {
-    let (bytes, most) = (config.limits.request_bytes, request_bytes_max(description.entry_bytes_max));
+    let bytes = config.limits.request_bytes;
+    let most = request_bytes_max(description.entry_bytes_max);
     if bytes as u64 > most {
         // The proposer refuses each command that does not fit into an entry.
         tracing::warn!(bytes, most, "max-request-bytes is more than an entry of the journal can hold");

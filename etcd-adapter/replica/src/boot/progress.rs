@@ -154,7 +154,9 @@ impl Loading {
 impl fmt::Display for Loading {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Loading { position, bytes, .. } = self;
-        let (loaded, rows, took) = (self.loaded(), self.rows(), self.took().as_secs_f64().max(0.001));
+        let loaded = self.loaded();
+        let rows = self.rows();
+        let took = self.took().as_secs_f64().max(0.001);
         let mb = |bytes: u64| bytes as f64 / 1e6;
         write!(f, "loading the checkpoint at {position}: {:.0} of {:.0} MB, {rows} rows", mb(loaded), mb(*bytes))?;
         write!(f, ", {:.0} MB/s", mb(loaded) / took)?;
@@ -175,7 +177,8 @@ pub struct Replay {
 
 impl Replay {
     pub fn new(applier: &Applier, target: Position) -> Replay {
-        let (apply_status, metrics) = (applier.apply_status.clone(), applier.metrics.clone());
+        let apply_status = applier.apply_status.clone();
+        let metrics = applier.metrics.clone();
         let from = apply_status.lock().applied;
         let before = metrics.entries.get();
         Replay { from, target, began: Instant::now(), apply_status, metrics, before }
@@ -219,7 +222,9 @@ impl fmt::Display for Replay {
         if let Some(dispute) = dispute.filter(|_| self.left() == 0) {
             return write!(f, "{dispute}; see --accept-replay={}", dispute.differs);
         }
-        let (applied, target, took) = (self.applied(), self.target, self.took().as_secs_f64().max(0.001));
+        let applied = self.applied();
+        let target = self.target;
+        let took = self.took().as_secs_f64().max(0.001);
         let rate = self.replayed() as f64 / took;
         write!(f, "replaying the journal: at {applied} of {target}, {rate:.0} entries/s")?;
         write_left(f, took, applied.0 - self.from.0, self.left())

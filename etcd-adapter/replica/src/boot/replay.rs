@@ -82,7 +82,8 @@ pub async fn replay(
         applier.work.rest();
         match catch_up_until_undisputed(applier, config, env, &journal, &entries, progress, worker).await {
             Ok(Ok(settled)) => {
-                let (generation, clock) = (description.generation, &env.wall_clock);
+                let generation = description.generation;
+                let clock = &env.wall_clock;
                 let (applier, tail) = enter_generation(generation, clock, settled, &journal, &entries, worker).await?;
                 return Ok(ReplayedReplica { journal, description, applier, cluster_id, store_space, tail, entries });
             }
@@ -129,8 +130,8 @@ pub async fn replay_once(
     applier.note_hashes(env.hashes.clone());
     applier.observe(env.observer.clone());
     let target = journal.check_tail().await?.tail;
-    let (entries, worker): (Arc<dyn ReadJournal>, _) =
-        (Arc::new(JournalSource::new(journal)), Worker::begin(env.drive, "apply")?);
+    let entries: Arc<dyn ReadJournal> = Arc::new(JournalSource::new(journal));
+    let worker = Worker::begin(env.drive, "apply")?;
     let step = Step::Replaying(Arc::new(Replay::new(&applier, target)));
     let applier = Progress::default().follow(step, catch_up(applier, &entries, target, &worker)).await;
     let applier = applier.map_err(End::into_error)?;

@@ -70,7 +70,9 @@ async fn journal(name: &str, entries: u64) -> MemoryJournal {
 async fn append(journal: &MemoryJournal, name: &str, entries: u64) {
     for _ in 0..entries {
         let nonce = journal.check_tail().await.unwrap().tail.0;
-        let (name, peer_urls, client_urls) = (format!("{name}{nonce}"), Vec::new(), Vec::new());
+        let name = format!("{name}{nonce}");
+        let peer_urls = Vec::new();
+        let client_urls = Vec::new();
         let hello = Hello { name, peer_urls, client_urls, nonce, replaces: Position::NONE, level: 1, node: None };
         journal.append(Entry::new(encode(&EntryBody::hello(hello)))).await.unwrap();
     }
@@ -81,8 +83,11 @@ async fn begin(
     journal: &MemoryJournal,
     description: &Description,
 ) -> Result<(Store, State), End> {
-    let (journal, progress): (Arc<dyn ReadJournal>, _) = (Arc::new(journal.clone()), Progress::default());
-    let (drive, served, store_space) = (Drive::Tasks, Position::NONE, None);
+    let journal: Arc<dyn ReadJournal> = Arc::new(journal.clone());
+    let progress = Progress::default();
+    let drive = Drive::Tasks;
+    let served = Position::NONE;
+    let store_space = None;
     Sources { journal: &journal, description, data_directory, drive, progress: &progress, served, store_space }
         .begin()
         .await
@@ -226,7 +231,9 @@ type Change = fn(&mut Vec<Row>, &mut Manifest);
 
 /// Encodes a checkpoint anew after a change, so that its checksums and counts are right.
 fn rewrite(pieces: &mut Vec<bytes::Bytes>, change: Change) {
-    let (mut decoder, mut encoder, mut rows) = (Decoder::new().unwrap(), Encoder::new().unwrap(), Vec::new());
+    let mut decoder = Decoder::new().unwrap();
+    let mut encoder = Encoder::new().unwrap();
+    let mut rows = Vec::new();
     let mut take = |item| {
         match item {
             Item::Record(key, record) => encoder.record(key, &record).unwrap(),
@@ -259,7 +266,8 @@ async fn a_checkpoint_with_another_hash_leads_to_the_older_one() {
         let mut checkpoints = Checkpoints::of(&journal).await;
         let older = checkpoints.register().await;
         for seq in 1..=2 {
-            let (commands, callers) = (vec![Command::Put(Put { key: "k".into(), ..Put::default() })], Vec::new());
+            let commands = vec![Command::Put(Put { key: "k".into(), ..Put::default() })];
+            let callers = Vec::new();
             let body = EntryBody { producer: Position(1), seq, level: 1, status_report: None, commands, callers };
             journal.append(Entry::new(encode(&body))).await.unwrap();
         }

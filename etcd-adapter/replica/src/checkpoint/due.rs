@@ -277,7 +277,8 @@ mod tests {
             (1000, 40 * MIB, 10 * MIB, true),
             (1000, 5000, 100, false),
         ] {
-            let (checkpoint_bytes, next_bytes) = (checkpoint, Some(next));
+            let checkpoint_bytes = checkpoint;
+            let next_bytes = Some(next);
             let since = SinceCheckpoint { checkpoint_bytes, bytes: tail, next_bytes, ..SinceCheckpoint::default() };
             let mut schedule = Schedule::new(64 * MIB, ENTRIES_PER_SECOND, Duration::from_secs(60));
             assert_eq!(schedule.is_due(&since, true, Instant::now()), due, "{since:?}");
@@ -310,7 +311,8 @@ mod tests {
         let mut schedule = Schedule::new(1, ENTRIES_PER_SECOND, Duration::from_secs(60));
         let began = Instant::now();
         let mut is_due = |newest: u64, unfinished: Option<u64>, seconds| {
-            let (newest, unfinished) = (Some(JournalId(newest)), unfinished.map(JournalId));
+            let newest = Some(JournalId(newest));
+            let unfinished = unfinished.map(JournalId);
             let tail =
                 SinceCheckpoint { newest, unfinished, upload: UPLOAD_MAX, bytes: 100, ..SinceCheckpoint::default() };
             schedule.is_due(&tail, false, began + Duration::from_secs(seconds))
@@ -356,9 +358,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_time_before_a_start_counts_towards_the_pause() {
-        let (upload, newest_age) = (Duration::from_secs(100), Duration::from_secs(290));
+        let upload = Duration::from_secs(100);
+        let newest_age = Duration::from_secs(290);
         let since = SinceCheckpoint { newest: Some(JournalId(1)), upload, newest_age, bytes: 9, ..Default::default() };
-        let (mut schedule, now) = (Schedule::new(1, ENTRIES_PER_SECOND, Duration::from_secs(60)), Instant::now());
+        let mut schedule = Schedule::new(1, ENTRIES_PER_SECOND, Duration::from_secs(60));
+        let now = Instant::now();
         assert!(!schedule.is_due(&since, false, now) && schedule.is_due(&since, false, now + Duration::from_secs(10)));
     }
 }

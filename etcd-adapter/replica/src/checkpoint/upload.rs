@@ -62,7 +62,8 @@ impl SnapshotPieces {
         // Check the stored records against the hash that the state in memory had. The content hash would not reveal a
         // damaged record, because it covers only the rows. One such record would make an adapter refuse to load the
         // checkpoint.
-        let (found, expected) = (restore.without_rows().records_hash(), snapshot.records_hash);
+        let found = restore.without_rows().records_hash();
+        let expected = snapshot.records_hash;
         if found != expected {
             return Err(Closed::Store(Unusable::Hash { found, expected }.into()).into());
         }
@@ -255,7 +256,8 @@ mod tests {
             let records = Batch::of_records(BTreeSet::from([MetaKey::Lease(7)]));
             let origin = Origin { journal: 1, entry: Position(1), checksum: 0, dispute: None };
             store.write(&records.seal(written, origin)).unwrap();
-            let (snapshots, checkpoint) = (Snapshots::default(), JournalId(1));
+            let snapshots = Snapshots::default();
+            let checkpoint = JournalId(1);
             let opening = snapshots.open_after_marker(checkpoint);
             snapshots.serve(Some(checkpoint), &view).unwrap();
             SnapshotPieces::open(futures::executor::block_on(opening).unwrap(), 1 << 20).map(drop)

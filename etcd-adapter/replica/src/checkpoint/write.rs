@@ -199,7 +199,8 @@ impl Writer {
         let Upload { bytes, end, rested, .. } = upload;
         let hash = journal_client::ContentHash(hash);
         self.register(id, Registered { position, end, bytes, hash, registered_ms: 0, tail_bytes: 0 }).await?;
-        let (seconds, rest) = (began.elapsed().as_secs_f64(), rested.as_secs_f64());
+        let seconds = began.elapsed().as_secs_f64();
+        let rest = rested.as_secs_f64();
         let mb_per_second = bytes as f64 / 1e6 / seconds.max(0.001);
         tracing::info!(%id, %position, bytes, seconds, rest, mb_per_second, "checkpoint registered");
         Ok(())

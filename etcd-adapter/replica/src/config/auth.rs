@@ -57,7 +57,8 @@ fn tokens(text: &str) -> Result<Option<Tokens>, String> {
         .map(|pair| pair.split_once('=').ok_or(format!("`{pair}` is not NAME=VALUE")))
         .collect::<Result<_, _>>()?;
     let mut file = |name| options.remove(name).map(PathBuf::from);
-    let (public_key, private_key) = (file("pub-key"), file("priv-key"));
+    let public_key = file("pub-key");
+    let private_key = file("priv-key");
     let method = options.remove("sign-method").unwrap_or_default().to_owned();
     let ttl = options.remove("ttl").map_or(Ok(JWT_TTL), values::duration)?;
     if let Some(name) = options.keys().next() {

@@ -80,7 +80,8 @@ impl EventReceiver for Loader {
 pub fn parse(text: &str) -> Result<BTreeMap<String, String>, Vec<String>> {
     let problem = |why: &dyn std::fmt::Display| format!("config-file: {why}");
     let top = load(text).map_err(|error| vec![problem(&error)])?;
-    let (mut settings, mut problems) = (BTreeMap::new(), Vec::new());
+    let mut settings = BTreeMap::new();
+    let mut problems = Vec::new();
     let mut set = |flag: String, value: &Yaml| match value_of(&flag, value) {
         _ if value.is_null() => {}
         None => problems.push(problem(&format_args!("`{flag}` takes no nested settings"))),

@@ -19,7 +19,10 @@ fn srv_5_the_peer_port_is_as_strict_as_the_client_port() {
         assert_eq!(peers.listen.len() + peers.closed.len(), 1);
         peers.closed.first().map(|(_, why)| *why)
     };
-    let (socket, near, far, secured) = ("unix:///a", "http://127.0.0.1:1", "http://10.0.0.1:1", "https://127.0.0.1:1");
+    let socket = "unix:///a";
+    let near = "http://127.0.0.1:1";
+    let far = "http://10.0.0.1:1";
+    let secured = "https://127.0.0.1:1";
     for (clients, peer) in [(socket, socket), (near, socket), (near, near), (far, near), (far, far)] {
         assert_eq!(closed(clients, peer, ""), None, "{clients} {peer}");
     }

@@ -91,7 +91,8 @@ impl History {
     /// `began` is where the replay begins, and `live` are the producers that are live at that position.
     pub fn new(began: Position, live: impl IntoIterator<Item = Position>) -> History {
         let live = live.into_iter().map(|producer| (producer, None)).collect();
-        let (hellos, evidence) = (BTreeSet::new(), Evidence::default());
+        let hellos = BTreeSet::new();
+        let evidence = Evidence::default();
         History { began, live, confirmed: Position::NONE, dispute: None, hellos, foreign: None, evidence }
     }
 

@@ -505,7 +505,9 @@ mod tests {
     /// The client's own adapter drains, and answers a last call after the client has been forwarded.
     #[tokio::test]
     async fn a_request_names_what_its_client_has_seen_meanwhile() {
-        let ((near, far), (mut user, ours), own) = (duplex(1000), duplex(1000), At::new(5));
+        let (near, far) = duplex(1000);
+        let (mut user, ours) = duplex(1000);
+        let own = At::new(5);
         let draining = own.clone();
         tokio::spawn(async move {
             let tunnel = Tunnel::open(Box::new(near), REQUEST).await.unwrap();
@@ -528,7 +530,8 @@ mod tests {
         let elsewhere = ServedPosition::open(dir.path(), REQUEST.journal, Writer::Supervisor).unwrap();
         let elsewhere = Arc::new(parking_lot::Mutex::new(elsewhere));
         let begin = |host: &At| {
-            let ((near, far), (user, ours)) = (duplex(1000), duplex(1000));
+            let (near, far) = duplex(1000);
+            let (user, ours) = duplex(1000);
             let (_, served) = served::read(dir.path()).unwrap();
             let elsewhere = elsewhere.clone();
             tokio::spawn(async move {

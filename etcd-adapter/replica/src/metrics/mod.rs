@@ -192,7 +192,8 @@ pub struct Metrics {
 
 impl Default for Metrics {
     fn default() -> Self {
-        let (disk, quick) = (|| Histogram::new(DISK), || Histogram::new(QUICK));
+        let disk = || Histogram::new(DISK);
+        let quick = || Histogram::new(QUICK);
         Metrics {
             writers: Writers::default(),
             recent: Recent::default(),

@@ -46,7 +46,8 @@ mod tests {
 
     #[test]
     fn rates_leave_out_the_replay_and_forget_after_a_minute() {
-        let (recent, start) = (Recent::default(), Instant::now());
+        let recent = Recent::default();
+        let start = Instant::now();
         let sample = |tick: u32, changes, seconds| Sample {
             at: start + tick * SAMPLE_EVERY,
             changes,

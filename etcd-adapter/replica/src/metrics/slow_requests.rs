@@ -88,7 +88,8 @@ mod tests {
 
     #[test]
     fn slow_requests_are_logged_once_a_second_with_a_count() {
-        let (mut limit, began) = (LogLimit::default(), Instant::now());
+        let mut limit = LogLimit::default();
+        let began = Instant::now();
         let mut at = |millis| limit.due(began + Duration::from_millis(millis));
         assert_eq!([at(0), at(10), at(999), at(1000), at(2500)], [Some(0), None, None, Some(2), Some(0)]);
     }

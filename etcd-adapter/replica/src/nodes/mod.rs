@@ -124,7 +124,9 @@ impl Nodes {
 
     /// Runs for ever. Makes the adapter's own node match its member's record, and finishes the removals of all members.
     pub async fn follow(self: Arc<Self>, own: OwnNode, replica: Arc<Replica>, env: Env) {
-        let (mut failures, mut was_listed, view) = (Failures::default(), true, &replica.view);
+        let mut failures = Failures::default();
+        let mut was_listed = true;
+        let view = &replica.view;
         // Any member's change counts, because a read also tells the journal's client about new nodes. So does a change
         // of the own vote, because the node may have been removed.
         let look = || {
@@ -134,7 +136,8 @@ impl Nodes {
             (members, view.has_auth(), self.missing_vote.lock().as_ref().map(|missing| missing.trouble))
         };
         loop {
-            let (seen, members) = (look(), members_of(view));
+            let seen = look();
+            let members = members_of(view);
             if let Some(keep) = env.keep_peer_urls.clone() {
                 let urls = members.iter().flat_map(|member| member.peer_urls.clone()).collect();
                 let has_users = view.has_auth();
@@ -231,7 +234,8 @@ impl Nodes {
     /// Whether enough nodes of voting members answer now to add a member.
     pub async fn may_add(&self, view: &View) -> bool {
         let Ok(roster) = self.roster().await else { return false };
-        let ((voters, needed), admin) = (roster.quorum_to_add(&members_of(view)), self.cluster.admin());
+        let (voters, needed) = roster.quorum_to_add(&members_of(view));
+        let admin = self.cluster.admin();
         let mut answers = FuturesUnordered::new();
         for node in voters {
             let admin = &admin;

@@ -148,7 +148,8 @@ mod tests {
 
     #[test]
     fn a_node_joins_once_and_replaces_only_a_learner() {
-        let (add, earlier) = (Step::Ask(Change::AddLearner { address: "b:1".into() }), NodeId(9));
+        let add = Step::Ask(Change::AddLearner { address: "b:1".into() });
+        let earlier = NodeId(9);
         assert_eq!(roster(&[], false).to_join(OWN, "b:1"), add);
         assert_eq!(roster(&[], true).to_join(OWN, "b:1"), Step::Wait);
         assert_eq!(roster(&[(OWN, false)], true).to_join(OWN, "b:1"), Step::Done);
@@ -158,7 +159,8 @@ mod tests {
 
     #[test]
     fn a_node_is_promoted_only_after_its_member() {
-        let (learner, voter) = (member(&["https://b:1"], true), member(&["https://b:1"], false));
+        let learner = member(&["https://b:1"], true);
+        let voter = member(&["https://b:1"], false);
         assert_eq!(roster(&[(OWN, false)], false).to_match(&learner), Step::Done);
         assert_eq!(roster(&[(OWN, false)], false).to_match(&voter), Step::Ask(Change::Promote { node: OWN }));
         assert_eq!(roster(&[(OWN, true)], true).to_match(&voter), Step::Wait);
@@ -182,7 +184,8 @@ mod tests {
 
     #[test]
     fn a_record_goes_only_after_its_node_has_left_every_group() {
-        let (voter, remove) = (member(&["https://b:1"], false), Step::Ask(Change::Remove { node: OWN }));
+        let voter = member(&["https://b:1"], false);
+        let remove = Step::Ask(Change::Remove { node: OWN });
         assert_eq!(roster(&[(OWN, true)], true).to_remove(&voter), remove);
         assert_eq!(roster(&[], true).to_remove(&voter), Step::Wait);
         assert_eq!(roster(&[], false).to_remove(&voter), Step::Done);
@@ -204,7 +207,8 @@ mod tests {
 
     #[test]
     fn a_learner_node_is_removed_once_no_member_can_name_it() {
-        let (roster, learner) = (roster(&[(OWN, false)], false), member(&["https://b:1"], true));
+        let roster = roster(&[(OWN, false)], false);
+        let learner = member(&["https://b:1"], true);
         let first = Member { node: Some(NodeId(1)), ..member(&["https://a:1"], false) };
         assert_eq!(roster.to_remove_stray(&[first.clone(), Member { node: None, ..learner.clone() }]), Step::Done);
         assert_eq!(roster.to_remove_stray(&[first.clone(), learner]), Step::Done);

@@ -104,7 +104,9 @@ impl Nodes {
     /// Runs for ever, and keeps [`Replica::missing_vote`] up to date. `journal` is the adapter's journal.
     pub async fn watch_vote(self: Arc<Self>, journal: JournalId, replica: Arc<Replica>) {
         let (admin, Some(address)) = (self.cluster.admin(), self.endpoints.first()) else { return };
-        let (mut doubted_since, mut missing_since, mut logged) = (Instant::now(), Instant::now(), None);
+        let mut doubted_since = Instant::now();
+        let mut missing_since = Instant::now();
+        let mut logged = None;
         loop {
             if !replica.has_node() {
                 sleep(ASK_EVERY).await;

@@ -113,7 +113,9 @@ impl Quotas {
         }
         let Some(in_force) = in_force else { return true };
         // The bytes of the command's puts so far: those in the request, and the values that the puts keep.
-        let (mut is_admitted, mut sent, mut kept) = (true, 0, 0);
+        let mut is_admitted = true;
+        let mut sent = 0;
+        let mut kept = 0;
         writes(command, &mut |write| {
             if let Write::Put(put) = write
                 && is_admitted
@@ -153,7 +155,8 @@ impl Quotas {
     fn expected_bytes(&self, partition: &Partition, room: u64) -> u64 {
         // Read in this order, because a put leaves the bytes in flight only after it is published.
         let in_flight = partition.counters.in_flight.load(Ordering::Acquire);
-        let (written, size) = (self.view.written_bytes(), partition.size());
+        let written = self.view.written_bytes();
+        let size = partition.size();
         let unmeasured = written.saturating_sub(size.written_bytes);
         let bytes = size.bytes + unmeasured + in_flight;
         if bytes < room || unmeasured == 0 {
@@ -205,7 +208,8 @@ fn frees_space(put: &Put) -> bool {
 
 /// Whether the command has puts, and each is a step towards free space. It may then use the store's whole reserve.
 pub fn only_frees_space(command: &Command) -> bool {
-    let (mut any, mut all) = (false, true);
+    let mut any = false;
+    let mut all = true;
     writes(command, &mut |write| {
         if let Write::Put(put) = write {
             (any, all) = (true, all && frees_space(put));

@@ -201,7 +201,8 @@ impl InForce {
             is_essential,
             prefixes: Vec::new(),
         };
-        let (system, other) = (fixed(SYSTEM, true), fixed(OTHER, false));
+        let system = fixed(SYSTEM, true);
+        let other = fixed(OTHER, false);
         let other = table.partitions.iter().find(|it| it.name == OTHER).unwrap_or(&other);
         let named = table.partitions.iter().filter(|it| it.name != OTHER);
         let definitions: Vec<&Definition> = [&system].into_iter().chain(named).chain([other]).collect();

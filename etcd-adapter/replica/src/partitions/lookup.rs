@@ -112,7 +112,9 @@ impl Lookup {
 impl Span {
     /// The totals of the span's keys, and the work that they took, as a number of ranges.
     pub fn measure(&self, index: &Index) -> (Live, usize) {
-        let (mut sum, mut from, mut ranges) = (Live::default(), self.from.clone(), 1);
+        let mut sum = Live::default();
+        let mut from = self.from.clone();
+        let mut ranges = 1;
         while let Some((at, with_dot)) = self.groups
             && ranges <= NAMES_MAX
             && let Some(key) = index.first_key(&from).filter(|key| key[..] < self.end[..])

@@ -57,7 +57,8 @@ impl Refresh {
             if let Origin::Invalid(why) = &in_force.origin {
                 tracing::error!(trouble = %Trouble::PARTITION_TABLE, "using the built-in partitions: {why}");
             }
-            let (partitions, tier) = (in_force.all().len(), in_force.table.tier.map(|tier| tier.name));
+            let partitions = in_force.all().len();
+            let tier = in_force.table.tier.map(|tier| tier.name);
             tracing::info!(partitions, tier, "a partition table is in force");
             self.full.retain(|name| in_force.all().iter().any(|partition| partition.name == *name));
             self.full_of_history.retain(|name| self.full.contains(name));
@@ -76,7 +77,9 @@ impl Refresh {
     /// Measures the partitions in turn, for as long as the state changes.
     pub async fn run(mut self) {
         // `left` is the number of partitions that were not measured since the state changed.
-        let (mut next, mut left, mut seen) = (0, 0, None);
+        let mut next = 0;
+        let mut left = 0;
+        let mut seen = None;
         loop {
             tokio::time::sleep(TICK).await;
             // The view has recorded a failure of the store, and apply ends the process.
@@ -97,7 +100,8 @@ impl Refresh {
 
     /// Returns the number of ranges that it measured.
     async fn measure(&mut self, partition: &Partition) -> usize {
-        let (mut size, mut all_ranges) = (self.view.with_state(|state| Size::begin(partition, state)), 0);
+        let mut size = self.view.with_state(|state| Size::begin(partition, state));
+        let mut all_ranges = 0;
         for span in &partition.spans {
             if self.ranges >= RANGES_PER_STEP {
                 self.ranges = 0;
@@ -108,7 +112,9 @@ impl Refresh {
             all_ranges += ranges;
         }
         partition.set_size(size);
-        let (name, bytes, quota) = (&*partition.name, size.bytes, partition.quota.unwrap_or(u64::MAX));
+        let name = &*partition.name;
+        let bytes = size.bytes;
+        let quota = partition.quota.unwrap_or(u64::MAX);
         if bytes >= quota && self.full.insert(partition.name.clone()) {
             tracing::warn!(
                 trouble = %Trouble::PARTITION_FULL,

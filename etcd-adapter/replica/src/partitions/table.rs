@@ -203,7 +203,8 @@ impl fmt::Display for Table {
         }
         let width = self.partitions.iter().map(|partition| partition.name.len()).max().unwrap_or(0);
         for Definition { name, quota, is_essential, prefixes } in &self.partitions {
-            let (quota, essential) = (quota.to_string(), if *is_essential { "essential" } else { "" });
+            let quota = quota.to_string();
+            let essential = if *is_essential { "essential" } else { "" };
             let line = format!("{name:width$}  {quota:7}  {essential:9}  {}", prefixes.join(" "));
             writeln!(out, "{}", line.trim_end())?;
         }

@@ -119,7 +119,8 @@ struct World {
 impl World {
     fn new() -> World {
         let state = Arc::new(RwLock::new(State::new(1)));
-        let (name, replaces) = ("one".into(), Position::NONE);
+        let name = "one".into();
+        let replaces = Position::NONE;
         let hello = Hello { name, peer_urls: vec![], client_urls: vec![], nonce: 1, replaces, level: 1, node: None };
         mvcc::apply(&mut state.write(), Position(1), &EntryBody::hello(hello), &NoValues).unwrap();
         let view = View::new(state.clone(), Store::memory(Arc::new(Memory::new())));
@@ -129,8 +130,11 @@ impl World {
     /// Applies a command, past admission.
     fn run(&self, command: Command, caller: Option<Caller>) -> Applied {
         let mut state = self.state.write();
-        let (position, commands, callers) = (state.applied(), vec![command], vec![caller]);
-        let (producer, seq) = (Position(1), position.0 - 1);
+        let position = state.applied();
+        let commands = vec![command];
+        let callers = vec![caller];
+        let producer = Position(1);
+        let seq = position.0 - 1;
         let body = EntryBody { producer, seq, level: 1, status_report: None, commands, callers };
         let applied = mvcc::apply(&mut state, position, &body, &NoValues).unwrap();
         assert_eq!(applied.replies.len(), 1);
@@ -149,7 +153,8 @@ fn put_of(key: &str, value: impl Into<Bytes>) -> Command {
 
 #[test]
 fn a_full_partition_refuses_creations_first_and_deletions_last() {
-    let (world, in_force) = (World::new(), of("a 1000 /a/").unwrap());
+    let world = World::new();
+    let in_force = of("a 1000 /a/").unwrap();
     world.run(put_of("/a/old", vec![0; 30]), None);
     let marked = r#"{"metadata":{"deletionTimestamp":"2026-01-01T00:00:00Z"}}"#;
     // The second put adds 100 bytes.
@@ -164,11 +169,13 @@ fn a_full_partition_refuses_creations_first_and_deletions_last() {
 
 #[test]
 fn puts_in_flight_and_unmeasured_ones_count_before_sending() {
-    let (world, in_force) = (World::new(), of("a 1000 /a/").unwrap());
+    let world = World::new();
+    let in_force = of("a 1000 /a/").unwrap();
     let may_send =
         |command, growth: &mut Growth| world.quotas.may_send(Some(&in_force), &command, &Caller::default(), growth);
     let may_create = || may_send(put_of("/a/new", ""), &mut Growth::default());
-    let (mut entry, large) = (Growth::default(), put_of("/a/large", vec![0; 2000]));
+    let mut entry = Growth::default();
+    let large = put_of("/a/large", vec![0; 2000]);
     assert!(may_send(large.clone(), &mut entry) && !may_create());
     drop(entry);
     world.run(put_of("/b", vec![0; 2000]), None);
@@ -180,7 +187,8 @@ fn puts_in_flight_and_unmeasured_ones_count_before_sending() {
 /// The API servers of all tenants may share the compactor's key, so none of them may be able to close `system`.
 #[test]
 fn keys_in_system_stop_no_table_no_compaction_and_no_lease() {
-    let (world, in_force) = (World::new(), of("all 1 /etcd-adapter/partitions compact").unwrap());
+    let world = World::new();
+    let in_force = of("all 1 /etcd-adapter/partitions compact").unwrap();
     assert_eq!(&*in_force.of_key(b"compact_rev_key2").name, "all");
     fill(in_force.system(), 1 << 29);
     assert!(!world.may_queue(&in_force, put_of(COMPACTOR_KEY, vec![0; 20])));
@@ -193,7 +201,8 @@ fn keys_in_system_stop_no_table_no_compaction_and_no_lease() {
 
 #[test]
 fn the_leases_of_tenants_are_counted_across_restarts() {
-    let (world, root) = (World::new(), || "root".to_owned());
+    let world = World::new();
+    let root = || "root".to_owned();
     let add = AuthCommand::UserAdd { name: root(), password: None };
     for command in [add, AuthCommand::UserGrantRole { user: root(), role: root() }, AuthCommand::Enable] {
         world.run(Command::Auth(command), None);
@@ -205,7 +214,8 @@ fn the_leases_of_tenants_are_counted_across_restarts() {
     let renewed_at = world.state.read().lease(5).unwrap().renewed_at;
     world.run(Command::Expire { lease: 5, renewed_at }, None);
 
-    let (state, mut restore) = (world.state.read(), Restore::new());
+    let state = world.state.read();
+    let mut restore = Restore::new();
     for key in state.leases().keys().map(|id| MetaKey::Lease(*id)) {
         restore.record(key, state.record(key).unwrap().into()).unwrap();
     }

@@ -29,9 +29,12 @@ impl fmt::Display for ProgressLine {
         if self.total == 0 {
             return Ok(());
         }
-        let (done, took, (unit, size)) = (self.done.min(self.total), self.took.as_secs_f64().max(0.001), self.unit);
+        let done = self.done.min(self.total);
+        let took = self.took.as_secs_f64().max(0.001);
+        let (unit, size) = self.unit;
         let filled = done * COLUMNS / self.total;
-        let (filled, empty) = ("█".repeat(filled as usize), "░".repeat((COLUMNS - filled) as usize));
+        let empty = "░".repeat((COLUMNS - filled) as usize);
+        let filled = "█".repeat(filled as usize);
         let rate = self.done as f64 / size as f64 / took;
         write!(f, " {filled}{empty} {}%, {rate:.0} {unit}/s", done * 100 / self.total)?;
         write_left(f, took, done, self.total - done)
@@ -72,7 +75,8 @@ mod tests {
     fn a_bar_has_percent_rate_and_remaining_time_and_is_cleared() {
         let mut terminal = Vec::new();
         let mut bar = ProgressBar(&mut terminal);
-        let (took, unit) = (Duration::from_secs(2), ("MB", 1_000_000));
+        let took = Duration::from_secs(2);
+        let unit = ("MB", 1_000_000);
         let mut progress =
             ProgressLine { step: "loading the checkpoint", done: 300_000_000, total: 900_000_000, took, unit };
         bar.draw(&progress);

@@ -517,7 +517,8 @@ mod tests {
                 let share = Share { name: "events".into(), is_essential: false };
                 Box::pin(proposer.propose_for(put, None, false, Some(share)))
             };
-            let (mut admitted, mut queued) = (put(), put());
+            let mut admitted = put();
+            let mut queued = put();
             assert!(futures::poll!(&mut admitted).is_pending() && futures::poll!(&mut queued).is_pending());
             assert_eq!(proposer.shared.partitions.queued_commands(), 1);
             match error {
@@ -576,7 +577,8 @@ mod tests {
             Command::Expire { lease: i64::MIN, renewed_at: Position(u64::MAX) },
         ];
         for (i, command) in commands.iter().enumerate() {
-            let (counted, takes) = (size_of(command), encoded_len(command));
+            let counted = size_of(command);
+            let takes = encoded_len(command);
             assert!(takes <= counted, "command {i} takes {takes} bytes, and is counted as {counted}");
         }
     }

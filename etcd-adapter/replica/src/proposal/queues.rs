@@ -45,7 +45,8 @@ impl<T> Locked<T> {
     /// Changes the shares, and wakes the sending task if it can admit commands then.
     fn change<R>(&self, change: impl FnOnce(&mut Shares<T>) -> R) -> R {
         let mut shares = self.shares.lock();
-        let (result, is_due) = (change(&mut shares), shares.is_due());
+        let result = change(&mut shares);
+        let is_due = shares.is_due();
         drop(shares);
         if is_due {
             self.wake.notify_one();

@@ -245,7 +245,8 @@ mod tests {
 
     /// Offers commands until one is refused. Returns how many were admitted, and how many queued.
     fn flood(shares: &mut Shares<()>, share: &Share, bytes: usize) -> (usize, usize) {
-        let (mut admitted, mut queued) = (0, 0);
+        let mut admitted = 0;
+        let mut queued = 0;
         loop {
             match shares.offer(share, bytes, ()) {
                 Offer::Admitted(()) => admitted += 1,
@@ -314,7 +315,8 @@ mod tests {
 
     #[test]
     fn small_commands_do_not_overtake_a_large_one() {
-        let (mut shares, pods) = (Shares::new(64 * MIB), ordinary("pods"));
+        let mut shares = Shares::new(64 * MIB);
+        let pods = ordinary("pods");
         assert_eq!(shares.offer(&pods, KIB, "first"), Offer::Admitted("first"));
         assert_eq!(shares.offer(&pods, 2 * MIB, "large"), Offer::Queued(1));
         assert!(shares.admit().is_empty());
@@ -327,8 +329,11 @@ mod tests {
     #[test]
     fn no_order_of_steps_loses_bytes_or_strands_a_command() {
         for seed in 0..200 {
-            let (mut rng, mut shares) = (StdRng::seed_from_u64(seed), Shares::new(8 * MIB));
-            let (mut in_flight, mut tickets, mut queued) = (Vec::new(), Vec::new(), 0);
+            let mut rng = StdRng::seed_from_u64(seed);
+            let mut shares = Shares::new(8 * MIB);
+            let mut in_flight = Vec::new();
+            let mut tickets = Vec::new();
+            let mut queued = 0;
             for step in 0.. {
                 let is_ending = step >= 500;
                 match rng.random_range(if is_ending { 50..90 } else { 0..100 }) {

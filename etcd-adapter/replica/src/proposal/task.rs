@@ -223,7 +223,8 @@ impl Proposals {
                 Break::NeedsHello => self.prepare_hello(),
                 Break::OutOfSpace => {
                     {
-                        let (mut inbox, now) = (self.shared.inbox.lock(), Instant::now());
+                        let mut inbox = self.shared.inbox.lock();
+                        let now = Instant::now();
                         (inbox.out_of_space, inbox.out_of_space_until) = (Some(now), Some(now + OUT_OF_SPACE_FOR));
                     }
                     // The refused entry is not in the journal, but its sequence number is spent. Apply skips all
@@ -481,7 +482,8 @@ impl Proposals {
         let status_report = reports.then(|| (self.status_report)());
         let urgent = batch.iter().all(|pending| is_urgent(&pending.command));
         // The commands are moved into the body and back out of it, so that nothing is copied.
-        let (commands, callers) = (Vec::with_capacity(batch.len()), Vec::with_capacity(batch.len()));
+        let commands = Vec::with_capacity(batch.len());
+        let callers = Vec::with_capacity(batch.len());
         let mut body = EntryBody { producer, seq, level: COMMANDS_LEVEL, status_report, commands, callers };
         let mut waiters = Vec::with_capacity(batch.len());
         for PendingCommand { command, caller, bytes, waiter, user_permit, share_permit } in batch {
@@ -628,7 +630,8 @@ mod tests {
         let big = || bytes::Bytes::from(vec![7; 10 << 10]);
         for _ in 0..100 {
             proposer.submit(Command::Put(Put { value: big(), ..Default::default() }));
-            let (key, target) = (bytes::Bytes::new(), CompareTarget::Value(big()));
+            let key = bytes::Bytes::new();
+            let target = CompareTarget::Value(big());
             let compare = Compare { range_end: key.clone(), key, result: CompareResult::Equal, target };
             proposer.submit(Command::Txn(Txn { compare: vec![compare], ..Default::default() }));
             proposer.submit(Command::MemberUpdate { id: 1, peer_urls: vec!["http://a:1".repeat(1 << 10)] });

@@ -65,7 +65,8 @@ pub(super) fn each_version(
 
 /// The batches of one piece. The last one is empty, or an error.
 fn batches(engine: &dyn Engine, piece: &Range<Revision>) -> impl Iterator<Item = Batch> {
-    let (mut from, end) = (Some(At::start_of(piece.start)), At::start_of(piece.end));
+    let mut from = Some(At::start_of(piece.start));
+    let end = At::start_of(piece.end);
     std::iter::from_fn(move || {
         let rows = engine.scan(from.take()?, end, BATCH_ROWS, BATCH_BYTES);
         Some(rows.map(|rows| {
@@ -87,10 +88,12 @@ mod tests {
         let places = [(1, 1), (2, 5), (3, 2500), (9, 1), (10, 7)].into_iter();
         let places = places.flat_map(|(main, rows)| (0..rows).map(move |sub| At { main, sub }));
         let row = |at: At| {
-            let (key, value) = (at.to_string().as_bytes().into(), at.to_string().into());
+            let key = at.to_string().as_bytes().into();
+            let value = at.to_string().into();
             Row { at, key, value, create: at.main, version: 1, lease: 0 }
         };
-        let (engine, rows) = (Memory::new(), places.map(row).collect::<Vec<_>>());
+        let engine = Memory::new();
+        let rows = places.map(row).collect::<Vec<_>>();
         engine.write(&rows, &[]).unwrap();
         (engine, rows)
     }

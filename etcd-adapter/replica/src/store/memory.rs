@@ -57,7 +57,8 @@ impl Memory {
     /// An independent copy of the content.
     pub fn copy(&self) -> Memory {
         let content = self.content.read();
-        let (log, meta) = (content.log.clone(), content.meta.clone());
+        let log = content.log.clone();
+        let meta = content.meta.clone();
         let content = Content { log, meta, undo: content.undo.clone(), unflushed_bytes: content.unflushed_bytes };
         Memory { content: RwLock::new(content) }
     }
@@ -188,7 +189,8 @@ impl EngineSnapshot for MemorySnapshot {
     }
 
     fn rows(&mut self, rows_max: usize, bytes_max: usize) -> Result<Vec<Row>, StoreError> {
-        let (mut rows, mut bytes) = (Vec::new(), 0);
+        let mut rows = Vec::new();
+        let mut bytes = 0;
         while rows.len() < rows_max && bytes < bytes_max {
             let Some(row) = self.rows.next() else { break };
             bytes += row.key.len() + row.value.len();

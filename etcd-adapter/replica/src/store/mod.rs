@@ -185,7 +185,8 @@ impl Store {
         }
         // Skip the rows above the revision that the records name. They belong to a batch whose records were lost, so
         // that batch never took effect.
-        let (pieces, mut regions) = (load::pieces(&*self.engine, restore.revision()), Regions::default());
+        let pieces = load::pieces(&*self.engine, restore.revision());
+        let mut regions = Regions::default();
         load::each_version(&*self.engine, &pieces, self.read_threads(), |key, version| {
             regions.count_row(version.at.main, row_bytes(key.len(), version.size as usize), version.is_tombstone());
             Ok(restore.version(key, version)?)
@@ -391,7 +392,8 @@ fn lost(places: &[At]) -> impl FnOnce(StoreError) -> ValueLost {
 
 /// Separates the store's own record in `meta` from those of the state.
 pub fn read_records(records: Vec<(Vec<u8>, Bytes)>) -> Result<(Origin, Vec<(MetaKey, Bytes)>), StoreError> {
-    let (mut origin, mut of_state) = (None, Vec::with_capacity(records.len()));
+    let mut origin = None;
+    let mut of_state = Vec::with_capacity(records.len());
     for (key, value) in records {
         match &key[..] {
             ORIGIN => origin = Some(read_origin(value).map_err(StoreError::Record)?),

@@ -240,7 +240,8 @@ fn log_files() -> Options {
 /// How the files of a bulk load are written. Compression is the largest part of a start from a checkpoint. LZ4 with
 /// large blocks is several times faster than Zstd with small ones, and makes files of about the same size.
 fn appended_files() -> Options {
-    let (mut files, mut table) = (Options::default(), table());
+    let mut files = Options::default();
+    let mut table = table();
     table.set_block_size(APPENDED_BLOCK_BYTES);
     files.set_block_based_table_factory(&table);
     files.set_compression_type(DBCompressionType::Lz4);
@@ -268,7 +269,8 @@ fn engine(error: rocksdb::Error) -> StoreError {
 impl Engine for Rocks {
     fn write(&self, rows: &[Row], records: &[Record]) -> Result<(), StoreError> {
         let mut batch = WriteBatch::default();
-        let (log, meta) = (self.log(), self.meta());
+        let log = self.log();
+        let meta = self.meta();
         let mut value = Vec::new();
         for row in rows {
             put_row(&mut value, row);
@@ -287,7 +289,8 @@ impl Engine for Rocks {
 
     /// Writes the rows into a new file and adds that file to the last level, so that it needs no further compaction.
     fn append(&self, rows: Vec<Row>) -> Result<(), StoreError> {
-        let (path, options) = (self.db.path().join("appended.sst"), appended_files());
+        let path = self.db.path().join("appended.sst");
+        let options = appended_files();
         let mut file = SstFileWriter::create(&options);
         file.open(&path).map_err(engine)?;
         let mut value = Vec::new();
@@ -310,7 +313,8 @@ impl Engine for Rocks {
         let mut order: Vec<usize> = (0..places.len()).collect();
         order.sort_unstable_by_key(|i| places[*i]);
         let (Some(first), Some(last)) = (order.first(), order.last()) else { return Ok(()) };
-        let (first, last) = (places[*first], places[*last]);
+        let first = places[*first];
+        let last = places[*last];
         if (last.main - first.main) as usize <= places.len() * DENSE {
             self.walk(places, &order, visitor)
         } else {
@@ -376,7 +380,8 @@ impl Engine for Rocks {
             sizes.first().is_some_and(|bytes| *bytes <= PIECE_BYTES)
         };
         // Binary search for the last end that keeps the piece small.
-        let (mut low, mut high) = (from + 1, end);
+        let mut low = from + 1;
+        let mut high = end;
         while low < high {
             let middle = high - (high - low) / 2;
             if is_small(middle) { low = middle } else { high = middle - 1 }
@@ -458,7 +463,8 @@ fn read_records(records: &mut DBRawIterator<'_>) -> Result<Records, StoreError> 
 
 /// Reads rows from the cursor on, and leaves the cursor after the last of them.
 fn read_rows(cursor: &mut DBRawIterator<'_>, rows_max: usize, bytes_max: usize) -> Result<Vec<Row>, StoreError> {
-    let (mut rows, mut bytes) = (Vec::new(), 0);
+    let mut rows = Vec::new();
+    let mut bytes = 0;
     while rows.len() < rows_max && bytes < bytes_max {
         let Some((at, value)) = current_row(cursor)? else { break };
         bytes += value.len();
@@ -505,7 +511,8 @@ mod tests {
         let revisions = (PIECE_BYTES / VALUE_BYTES) as Revision;
         let end = 2 * revisions;
         for main in 1..end {
-            let (at, key) = (At::start_of(main), "k".as_bytes().into());
+            let at = At::start_of(main);
+            let key = "k".as_bytes().into();
             rocks.write(&[Row { at, key, value: value.clone(), create: main, version: 1, lease: 0 }], &[]).unwrap();
         }
         rocks.flush().unwrap();

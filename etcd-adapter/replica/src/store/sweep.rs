@@ -257,8 +257,10 @@ mod tests {
         sweeps.attach(Arc::new(Nothing));
         let piece_end = |from: Revision, end: Revision| (from + 100).min(end);
         let next = |floor| sweeps.next(floor, Depth::Full, piece_end);
-        let (floor, higher) = (200, 400);
-        let (first, late) = (next(floor).unwrap(), next(floor).unwrap());
+        let floor = 200;
+        let higher = 400;
+        let first = next(floor).unwrap();
+        let late = next(floor).unwrap();
         assert_eq!(first, late);
         sweeps.done(first);
         let second = next(floor).unwrap();

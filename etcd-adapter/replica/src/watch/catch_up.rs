@@ -101,7 +101,8 @@ impl Group {
     fn new(members: Vec<Member>, visits_max: usize) -> Group {
         let mut wanting = Intervals::default();
         members.iter().enumerate().for_each(|(place, member)| wanting.insert(&member.options.keys, place));
-        let (found, visits) = (vec![Vec::new(); members.len()], vec![0; members.len()]);
+        let found = vec![Vec::new(); members.len()];
+        let visits = vec![0; members.len()];
         Group { members, found, wanting, visits, all_visits: 0, visits_max }
     }
 
@@ -148,7 +149,8 @@ pub enum ReadRound {
 
 impl CatchUpReader {
     pub fn new(hub: Hub) -> CatchUpReader {
-        let (ring_turns, log_turns) = Default::default();
+        let ring_turns = Default::default();
+        let log_turns = Default::default();
         CatchUpReader { hub, full_since: None, ring_turns, log_turns, piece_bytes: PIECE_BYTES }
     }
 
@@ -178,7 +180,8 @@ impl CatchUpReader {
     fn deliver_recent(&mut self) -> Result<bool, ReadError> {
         let (members, visits_max) = {
             let state = self.hub.state.lock();
-            let (from, to) = (At::start_of(state.ring.from()), At::end_of(Revision::MAX));
+            let from = At::start_of(state.ring.from());
+            let to = At::end_of(Revision::MAX);
             // A session is served alone in its turn, because other watchers would use up the cost of the walk.
             let members = match state.next_turn(&mut self.ring_turns, from, to) {
                 Some((session, _)) => state.members(&[session], from, to),
@@ -192,7 +195,9 @@ impl CatchUpReader {
         let mut guard = self.hub.state.lock();
         let state = &mut *guard;
         let mut next = At::start_of(state.revision + 1);
-        let (mut cost, mut last, mut grown) = (0, 0, 0);
+        let mut cost = 0;
+        let mut last = 0;
+        let mut grown = 0;
         let mut takers = Vec::new();
         for event in state.ring.since(first) {
             let main = event.row.at.main;
@@ -357,7 +362,8 @@ impl HubState {
                 Item::Events { watcher: key.id, options, events, caught_up, unfinished }
             };
             let ends = from.main < next.main && self.unfinished.get(&key.session).is_some_and(|one| one.id == key.id);
-            let (staged, count) = (staging.of(key.session), events.len() + part.len());
+            let staged = staging.of(key.session);
+            let count = events.len() + part.len();
             if count > 0 {
                 let bytes = events.iter().chain(&part).map(|event| event.size()).sum();
                 staged.charge(&self.sessions[&key.session], bytes, ITEM_BYTES + count * PLACE_BYTES);

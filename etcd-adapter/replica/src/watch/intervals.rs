@@ -70,7 +70,8 @@ struct Node {
 
 impl<T> Default for Intervals<T> {
     fn default() -> Self {
-        let (singles, ranges) = (BTreeMap::new(), BTreeMap::new());
+        let singles = BTreeMap::new();
+        let ranges = BTreeMap::new();
         Intervals { singles, ranges, tree: Vec::new(), added: BTreeSet::new(), removed: 0 }
     }
 }
@@ -229,7 +230,8 @@ mod tests {
             ranges in proptest::collection::vec(keys(), 12),
             changes in proptest::collection::vec((0..12_usize, 0..2_u8, any::<bool>(), key()), 0..80),
         ) {
-            let (mut intervals, mut all) = (Intervals::default(), BTreeSet::new());
+            let mut intervals = Intervals::default();
+            let mut all = BTreeSet::new();
             for (range, value, is_added, wanted) in changes {
                 let keys = &ranges[range];
                 if is_added {

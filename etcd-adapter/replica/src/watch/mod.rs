@@ -192,7 +192,8 @@ impl Hub {
     /// Creates a hub that publishes the revisions after the view's revision. A watcher that asks for earlier events
     /// starts out behind.
     pub fn new(view: View, memory: Arc<Pool>) -> Hub {
-        let (reader, revision) = (Arc::<Notify>::default(), view.revision());
+        let reader = Arc::<Notify>::default();
+        let revision = view.revision();
         let ring = Ring::new(revision + 1, RING_BYTES_MAX.min(memory.bytes_max() / 4));
         let state = HubState {
             memory,
@@ -228,7 +229,8 @@ impl Hub {
                 }
             };
             for row in rows {
-                let (main, before) = (row.at.main, state.revision);
+                let main = row.at.main;
+                let before = state.revision;
                 assert!(
                     before < main && main <= revision,
                     "an event of revision {main} is not in ({before}, {revision}]"
@@ -392,12 +394,14 @@ impl HubState {
     /// Marks these synced watchers as behind: they were handed everything before `revision`, and need the rest.
     fn fall_behind(&mut self, watchers: Vec<WatcherKey>, revision: Revision, staging: &mut Staging) {
         for key in watchers {
-            let (watcher, staged) = (&self.watchers[&key], staging.of(key.session));
+            let watcher = &self.watchers[&key];
+            let staged = staging.of(key.session);
             if watcher.handed == revision {
                 staged.taken_back.insert(key.id, revision);
             }
             // A watcher that begins in the future needs nothing before that, so no compaction must end it.
-            let (from, newest_only) = (revision.max(watcher.options.from), watcher.options.newest_only);
+            let from = revision.max(watcher.options.from);
+            let newest_only = watcher.options.newest_only;
             self.set_back(key, At::start_of(from));
             if newest_only {
                 self.set_sync_state(key, SyncState::Ended);

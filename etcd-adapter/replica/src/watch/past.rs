@@ -31,7 +31,8 @@ impl View {
         let after = |row: &Row| At { sub: row.at.sub + 1, ..row.at };
         let mut rows = scan(from, upto, HISTORY_ROWS)?;
         let Some(last) = rows.last() else { return Ok(History { rows, next: At::start_of(upto + 1) }) };
-        let (revision, mut next) = (last.at.main, after(last));
+        let revision = last.at.main;
+        let mut next = after(last);
         if scan(next, revision, 1)?.is_empty() {
             return Ok(History { rows, next: At::start_of(revision + 1) });
         }
@@ -73,7 +74,8 @@ impl View {
     /// together in the history, and so are their previous versions. The result is cut short if it would exceed
     /// `bytes_max`, but it always covers the first row.
     pub fn all_previous(&self, rows: &[&Row], bytes_max: usize) -> Result<Vec<Option<Row>>, ReadError> {
-        let (mut places, mut bytes) = (Vec::with_capacity(rows.len()), 0);
+        let mut places = Vec::with_capacity(rows.len());
+        let mut bytes = 0;
         for some in rows.chunks(STEP_ROWS) {
             self.with_state(|state| {
                 for row in some {

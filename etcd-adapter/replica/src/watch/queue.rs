@@ -241,7 +241,8 @@ impl Queue {
         if let Some(last) = items.last() {
             content.unfinished = last.is_unfinished();
         }
-        let (missed, awaited) = (std::mem::take(&mut content.missed), std::mem::take(&mut content.awaited));
+        let missed = std::mem::take(&mut content.missed);
+        let awaited = std::mem::take(&mut content.awaited);
         Taken { items, charged, missed, awaited }
     }
 }

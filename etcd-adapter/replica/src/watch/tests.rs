@@ -46,7 +46,8 @@ impl World {
         let hub = Hub::new(view.clone(), memory);
         let reader = CatchUpReader::new(hub.clone());
         let mut world = World { content, store, view, hub, reader, rows: Vec::new() };
-        let (name, replaces) = ("one".into(), Position::NONE);
+        let name = "one".into();
+        let replaces = Position::NONE;
         let hello = Hello { name, peer_urls: vec![], client_urls: vec![], nonce: 1, replaces, level: 1, node: None };
         world.apply(EntryBody::hello(hello));
         world
@@ -55,7 +56,8 @@ impl World {
     /// Applies an entry, and makes its changes readable. They are not published to watchers yet.
     fn apply(&mut self, body: EntryBody) -> Vec<Row> {
         let mut content = self.content.write();
-        let (position, mut batch) = (content.applied(), Batch::default());
+        let position = content.applied();
+        let mut batch = Batch::default();
         let applied = apply(&mut content, position, &body, &Staged { store: &self.store, batch: &batch }).unwrap();
         batch.add(applied.changes, &applied.dirty);
         let origin = Origin { journal: 1, entry: position, checksum: 0, dispute: None };
@@ -242,7 +244,8 @@ fn a_session_that_keeps_up_gets_events_while_memory_is_full() {
         session.take();
     }
     for main in 2..10 {
-        let (at, key) = (At::start_of(main), "a".as_bytes().into());
+        let at = At::start_of(main);
+        let key = "a".as_bytes().into();
         let row = Row { at, key, value: Bytes::new(), create: 2, version: main - 1, lease: 0 };
         hub.publish(vec![row], main).unwrap();
         let items = reader.take();
@@ -499,7 +502,8 @@ proptest! {
                     world.run(Command::Txn(Txn { success, ..Txn::default() }));
                 }
                 Act::Delete => {
-                    let (key, range_end) = (Bytes::from_static(b"a"), Bytes::from_static(b"z"));
+                    let key = Bytes::from_static(b"a");
+                    let range_end = Bytes::from_static(b"z");
                     world.run(Command::DeleteRange(DeleteRange { key, range_end, prev_kv: false }));
                 }
                 Act::Compact { back } => world.run(Command::Compact { revision: newest - back }),

@@ -114,7 +114,8 @@ fn a_content_hash_in_steps_covers_the_state_at_its_start() {
     let commands = [(0..9).map(put).collect(), vec![compact(4), put(0), put(9)], vec![compact(11)]];
     let journal = entries(commands);
     journal[..2].iter().for_each(|(position, body)| drop(replica.apply(*position, body)));
-    let (mut hash, expected) = (ContentHash::new(&replica.state.read()), ContentHash::of(&replica.state.read()));
+    let mut hash = ContentHash::new(&replica.state.read());
+    let expected = ContentHash::of(&replica.state.read());
     assert_eq!(hash.step(replica.state.read().index(), 3), Ok(false));
     replica.apply(journal[2].0, &journal[2].1);
     while !hash.step(replica.state.read().index(), 3).unwrap() {}
@@ -138,7 +139,8 @@ proptest! {
         let (reference, expected) = run(&journal, None);
         let (paced, results) = run(&journal, Some(pace));
         prop_assert_eq!(results, expected);
-        let (one, other) = (reference.state.read(), paced.state.read());
+        let one = reference.state.read();
+        let other = paced.state.read();
         prop_assert_eq!(one.hash(), other.hash());
         prop_assert_eq!(ContentHash::of(&one), ContentHash::of(&other));
         for revision in one.compact_revision().max(1)..=one.revision() {
@@ -229,7 +231,8 @@ proptest! {
         commands.pop();
         commands.push(vec![Command::Put(extra)]);
         let (_, with) = run(&journal(commands), None);
-        let (without, with) = (without.last().unwrap(), with.last().unwrap());
+        let without = without.last().unwrap();
+        let with = with.last().unwrap();
         // The two replicas differ in one put, so their hashes differ, unless the put was refused.
         prop_assert_eq!(without.hash == with.hash, with.replies[0].result.is_err());
     }

@@ -83,7 +83,8 @@ proptest! {
         memory.crash();
         let died = dir.path().join("died");
         copy(&dir.path().join("store"), &died);
-        let (before, after) = (Store::memory(memory.clone()), rocks(&died));
+        let before = Store::memory(memory.clone());
+        let after = rocks(&died);
         match (before.load().unwrap(), after.load().unwrap()) {
             (None, None) => prop_assert!(flush_at >= journal.len()),
             (Some((one_origin, one)), Some((other_origin, other))) => {
@@ -259,7 +260,8 @@ fn rows_are_dropped_without_the_index_lock() {
         replica.state.write().forget(90, usize::MAX);
         replica.store.forgot(90);
         let locked = replica.state.write();
-        let (store, (done, ended)) = (replica.store.clone(), std::sync::mpsc::channel());
+        let store = replica.store.clone();
+        let (done, ended) = std::sync::mpsc::channel();
         std::thread::spawn(move || done.send(store.compact(At::default(), At::start_of(200))));
         ended.recv_timeout(PATIENCE).expect("the compaction does not wait for the index lock").unwrap();
         drop(locked);

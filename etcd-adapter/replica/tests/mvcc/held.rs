@@ -66,7 +66,8 @@ fn a_long_read_claims_memory_for_all_its_keys_at_once() {
         assert!(futures::poll!(std::pin::pin!(view.range(&all, &mut claim))).is_pending());
         assert!(answers.held() >= KEYS * size_of::<Found>(), "{}", answers.held());
         drop(claim);
-        let (places, mut claim) = (replica.live(view.revision()), answers.claim());
+        let places = replica.live(view.revision());
+        let mut claim = answers.claim();
         let replaced = view.replaced(&places, view.revision(), &mut claim);
         assert!(futures::poll!(std::pin::pin!(replaced)).is_pending());
         assert!(answers.held() >= KEYS * size_of::<mvccpb::KeyValue>(), "{}", answers.held());
@@ -96,7 +97,8 @@ fn a_sort_by_value_reads_the_values_in_steps() {
         let mut read = std::pin::pin!(view.range(&range, &mut claim));
         (1..).find_map(|steps| Some((steps, read.as_mut().now_or_never()?.unwrap()))).unwrap()
     };
-    let ((of_keys, _), (with_values, page)) = (steps(SortTarget::Version), steps(SortTarget::Value));
+    let (of_keys, _) = steps(SortTarget::Version);
+    let (with_values, page) = steps(SortTarget::Value);
     assert_eq!((&page.kvs[0].key[..], &page.kvs[0].value[..]), (&b"k1"[..], &b"9999"[..]));
     assert!(with_values >= of_keys + KEYS / 1000, "{with_values} steps, and {of_keys} without values");
 }
@@ -119,7 +121,8 @@ fn a_long_read_continues_after_a_compaction() {
     let view = View::new(replica.state.clone(), replica.store.clone());
     let all = |revision| Range { key: "k".into(), range_end: "l".into(), revision, ..Default::default() };
     let txn = Txn { success: vec![Op::Range(all(0)), Op::Range(all(newest))], ..Default::default() };
-    let (now, past) = (all(0), all(newest));
+    let now = all(0);
+    let past = all(newest);
     let mut claims = [(); 3].map(|()| Claim::unbounded());
     let [first, second, third] = &mut claims;
     block_on(async {
@@ -293,7 +296,9 @@ fn a_writing_txn_reads_compared_values_in_batches() {
         (CompareResult::Less, "y", true, vec![1000; 3]),
     ];
     let txns = cases.iter().map(|(result, value, ..)| {
-        let (key, range_end, target) = ("k".into(), "l".into(), CompareTarget::Value((*value).into()));
+        let key = "k".into();
+        let range_end = "l".into();
+        let target = CompareTarget::Value((*value).into());
         let compare = vec![Compare { key, range_end, result: *result, target }];
         vec![Command::Txn(Txn { compare, ..Default::default() })]
     });
@@ -348,7 +353,8 @@ fn a_txn_that_reads_values_does_not_block_apply() {
         [Txn { compare, success: ranges.clone(), ..Default::default() }, Txn { success: ranges, ..Default::default() }]
     {
         let stall = memory.stall();
-        let (view, revision) = (view.clone(), replica.state.read().revision());
+        let view = view.clone();
+        let revision = replica.state.read().revision();
         let reader = std::thread::spawn(move || block_on(view.txn(&txn, &mut Claim::unbounded())).unwrap());
         // Until `stall` is dropped, the reader waits inside the store. It must not hold the index lock meanwhile.
         #[expect(

@@ -90,7 +90,9 @@ fn after_a_restore_only_the_founders_stay_and_keep_their_ids() {
     let id = hello(&mut state, "a", 1, 1, &[1, 2, 3]).unwrap();
     run(&mut state, &EntryBody::restored(1, 10));
     let node = HelloNode { id: NodeId(8), founders: vec![(NodeId(8), url(1))] };
-    let (name, peer_urls, replaces) = ("a".into(), vec![url(1)], Position::NONE);
+    let name = "a".into();
+    let peer_urls = vec![url(1)];
+    let replaces = Position::NONE;
     let again = Hello { name, peer_urls, client_urls: Vec::new(), nonce: 99, replaces, level: 1, node: Some(node) };
     assert_eq!(only(run(&mut state, &EntryBody::hello(again))), Ok(Answer::Hello { member: id }));
     assert_eq!(state.members().map(|member| member.node).collect::<Vec<_>>(), [Some(NodeId(8))]);
@@ -102,7 +104,8 @@ proptest! {
     fn a_node_keeps_its_record_until_a_removal_names_it(
         steps in vec((0..4u8, 0..5u64, 1..5u64, vec(1..5u64, 0..3)), 0..30),
     ) {
-        let (mut state, mut removed) = (State::new(7), BTreeSet::new());
+        let mut state = State::new(7);
+        let mut removed = BTreeSet::new();
         for (kind, node, host, founders) in steps {
             let before = nodes(&state);
             let at_host = state.members().find(|member| member.peer_urls == [url(host)]).map(|member| member.id);

@@ -359,7 +359,8 @@ fn apply_reports_the_producers_that_an_entry_ended() {
     assert!(written.ended.is_empty());
     let second = run(&mut state, &hello("a", 2, first));
     assert_eq!(second.ended, [first]);
-    let (producer, last_entry) = (second.position, second.position);
+    let producer = second.position;
+    let last_entry = second.position;
     let gone = run(&mut state, &entry(producer, 1, vec![Command::Gone { producer, last_entry }]));
     assert_eq!(gone.ended, [producer]);
     let third = run(&mut state, &hello("a", 3, Position::NONE)).position;
@@ -599,7 +600,8 @@ fn a_lost_value_fails_apply_instead_of_the_command() {
 fn a_restore_raises_the_revision_and_ends_all_producers() {
     let mut state = State::new(1);
     run(&mut state, &hello("one", 1, Position::NONE));
-    let (producer, added) = (Position(1), vec!["http://two:2380".to_owned()]);
+    let producer = Position(1);
+    let added = vec!["http://two:2380".to_owned()];
     let commands = vec![
         Command::LeaseGrant { id: 7, ttl: 60 },
         Command::Put(Put { key: "a".into(), lease: 7, ..Put::default() }),
@@ -609,7 +611,8 @@ fn a_restore_raises_the_revision_and_ends_all_producers() {
         Command::Alarm { action: AlarmAction::Activate, member: 1, kind: AlarmKind::NoSpace },
     ];
     run(&mut state, &entry(producer, 1, commands));
-    let (before, key) = (state.revision(), *state.index().latest(b"a").unwrap());
+    let before = state.revision();
+    let key = *state.index().latest(b"a").unwrap();
 
     let restored = |generation| EntryBody::restored(generation, 1_000_000_000);
     let at = state.applied();

@@ -203,8 +203,11 @@ impl Recorder {
         let (producer, seq) = self.producers[name];
         self.producers.insert(name, (producer, seq + 1));
         let status_report = (seq % 7 == 1).then(|| {
-            let (applied, state) = (self.position.next(), self.replica.state.read());
-            let (hash, revision, time_ms) = (state.hash(), state.revision(), 1_700_000_000_000 + 1000 * applied.0);
+            let applied = self.position.next();
+            let state = self.replica.state.read();
+            let hash = state.hash();
+            let revision = state.revision();
+            let time_ms = 1_700_000_000_000 + 1000 * applied.0;
             StatusReport {
                 applied,
                 hash,
@@ -229,7 +232,8 @@ impl Recorder {
 fn record() {
     let name = std::env::var("RECORD").expect("RECORD is set to the name of the file");
     let (replica, _memory) = Replica::memory();
-    let (position, producers) = (Position::NONE, BTreeMap::new());
+    let position = Position::NONE;
+    let producers = BTreeMap::new();
     let mut recorder = Recorder { replica, position, producers, lines: String::new() };
     members(&mut recorder);
     leases(&mut recorder);
@@ -252,7 +256,8 @@ fn members(recorder: &mut Recorder) {
     let term = recorder.replica.state.read().term();
     recorder.propose("one", vec![Command::MemberPromote { id: three }, Command::MoveLeader { target: three, term }]);
     recorder.propose("one", vec![Command::MemberUpdate { id: three, peer_urls: urls("five") }]);
-    let (two, (producer, _)) = (recorder.member("two"), recorder.producers["three"]);
+    let two = recorder.member("two");
+    let (producer, _) = recorder.producers["three"];
     recorder.propose("one", vec![Command::MemberRemove { id: two, node: None }, Command::RaiseLevel { level: 2 }]);
     recorder.hello("two");
     let last_entry = recorder.replica.state.read().producer(producer).unwrap().last_entry;
@@ -276,10 +281,8 @@ fn leases(recorder: &mut Recorder) {
 /// Enables authentication, and then records random commands from random users.
 fn users(recorder: &mut Recorder) {
     let root = || "root".to_owned();
-    let (add, role) = (
-        AuthCommand::UserAdd { name: root(), password: None },
-        AuthCommand::UserGrantRole { user: root(), role: root() },
-    );
+    let add = AuthCommand::UserAdd { name: root(), password: None };
+    let role = AuthCommand::UserGrantRole { user: root(), role: root() };
     recorder.propose("one", [add, role, AuthCommand::Enable].map(Command::Auth).into());
     let mut runner = TestRunner::deterministic();
     let command = prop_oneof![generate::command(), generate::auth_command().prop_map(Command::Auth)];

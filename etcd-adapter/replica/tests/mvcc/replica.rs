@@ -96,7 +96,8 @@ impl Replica {
     pub fn live(&self, revision: Revision) -> Vec<At> {
         let state = self.state.read();
         let everything = KeyRange::new(Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));
-        let (bound, mut places) = (At::end_of(revision), Vec::new());
+        let bound = At::end_of(revision);
+        let mut places = Vec::new();
         state.index().walk(&everything, bound, None, usize::MAX, &mut |_, version| {
             places.push(version.at);
             true

@@ -26,7 +26,8 @@ fn rocks(dir: &Path) -> Replica {
 /// Applies the commands as the next entry, and flushes the store.
 fn apply(replica: &mut Replica, commands: impl IntoIterator<Item = Command>) {
     let mut entries = entries([commands.into_iter().collect()]);
-    let ((_, mut body), (first, hello)) = (entries.remove(1), entries.remove(0));
+    let (_, mut body) = entries.remove(1);
+    let (first, hello) = entries.remove(0);
     if replica.state.read().applied() == first {
         replica.apply(first, &hello);
     }

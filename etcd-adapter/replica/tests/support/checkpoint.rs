@@ -38,7 +38,9 @@ impl Checkpoints {
         self.store.flush().unwrap();
         let (origin, state) = self.store.load().unwrap().unwrap();
         let content_hash = ContentHash::of(&state);
-        let (revision, compact_revision, state_hash) = (state.revision(), state.compact_revision(), state.hash());
+        let revision = state.revision();
+        let compact_revision = state.compact_revision();
+        let state_hash = state.hash();
 
         let mut encoder = Encoder::new().unwrap();
         let mut pieces = Vec::new();
@@ -60,7 +62,8 @@ impl Checkpoints {
                 pieces.extend(encoder.piece());
             }
         }
-        let (position, checksum) = (origin.entry, origin.checksum);
+        let position = origin.entry;
+        let checksum = origin.checksum;
         let manifest = Manifest {
             position,
             checksum,

@@ -217,7 +217,8 @@ impl Calls {
 
     /// Returns a function that counts a request of this method's stream if its argument is true.
     pub fn receiver(self: &Arc<Self>, path: &str) -> impl Fn(bool) + Send + use<> {
-        let (calls, method) = (self.clone(), method(path));
+        let calls = self.clone();
+        let method = method(path);
         move |is_received| count(method.filter(|_| is_received).map(|method| &calls.counts[method].received))
     }
 

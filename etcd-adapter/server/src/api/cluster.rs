@@ -107,7 +107,8 @@ impl ClusterService {
     fn may_add_a_voter(&self) -> bool {
         self.0.replica.view.with_state(|state| {
             let voters = || state.members().filter(|member| !member.learner);
-            let (begun, all) = (voters().filter(|member| !member.name.is_empty()).count(), voters().count() + 1);
+            let begun = voters().filter(|member| !member.name.is_empty()).count();
+            let all = voters().count() + 1;
             begun > all / 2 || (begun, all) == (1, 2)
         })
     }

@@ -133,7 +133,8 @@ impl ElectionService {
 #[tonic::async_trait]
 impl Election for ElectionService {
     async fn campaign(&self, request: Request<CampaignRequest>) -> Result<Response<CampaignResponse>, Status> {
-        let (client, drain) = (Credentials::of(&request), drain_of(&request));
+        let client = Credentials::of(&request);
+        let drain = drain_of(&request);
         let charge = Charge::of(request.extensions());
         let CampaignRequest { name, lease, value } = request.into_inner();
         let shared = &self.0;
@@ -184,7 +185,8 @@ impl Election for ElectionService {
     type ObserveStream = ReceiverStream<Result<LeaderResponse, Status>>;
 
     async fn observe(&self, request: Request<LeaderRequest>) -> Result<Response<Self::ObserveStream>, Status> {
-        let (leader_required, drain) = (require_leader(&request), drain_of(&request));
+        let leader_required = require_leader(&request);
+        let drain = drain_of(&request);
         let client = Credentials::of(&request);
         let hold = Charge::of(request.extensions()).kept();
         let name = request.into_inner().name;

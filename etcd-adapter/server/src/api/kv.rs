@@ -58,7 +58,8 @@ impl Shared {
         if !request.serializable && self.replica.is_learner() {
             return Err(status::NOT_SUPPORTED_FOR_LEARNER.into());
         }
-        let (key, began) = (request.key.clone(), tokio::time::Instant::now());
+        let key = request.key.clone();
+        let began = tokio::time::Instant::now();
         let answer = self.range_unmeasured(client, request).await;
         self.metrics.ranges.add(1);
         let took = began.elapsed();
@@ -451,7 +452,8 @@ async fn stream_range(
             response => response?,
         };
         shared.check_unchanged(caller)?;
-        let (page, memory) = (response.message, response.claim.finish(usize::MAX));
+        let page = response.message;
+        let memory = response.claim.finish(usize::MAX);
         if range.revision <= 0 {
             range.revision = page.revision;
         }

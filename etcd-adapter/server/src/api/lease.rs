@@ -167,7 +167,8 @@ impl Shared {
     /// holds the clock's lock, which apply needs. If `claim` is refused memory, returns an empty list. It still adds
     /// the full list's size to `claim`, so that the caller knows how much memory to wait for before it tries again.
     async fn lease_expiries(&self, caller: Option<&Caller>, claim: &mut Claim) -> Vec<(Duration, i64)> {
-        let (mut ends, mut next) = (Vec::new(), Some(i64::MIN));
+        let mut ends = Vec::new();
+        let mut next = Some(i64::MIN);
         while let Some(from) = next {
             let mut some = self.replica.leases.lock().ends(from, LEASES_AT_ONCE);
             next = some.last().filter(|_| some.len() == LEASES_AT_ONCE).and_then(|(_, id)| id.checked_add(1));
@@ -186,7 +187,8 @@ impl Shared {
 
     /// Checks that the client may read the keys of all leases, as etcd demands.
     async fn may_list_leases(&self, client: &Credentials) -> Result<Caller, Status> {
-        let (mut caller, mut next) = (Caller::default(), Some(i64::MIN));
+        let mut caller = Caller::default();
+        let mut next = Some(i64::MIN);
         while let Some(from) = next.take() {
             let check = |state: &State, caller: &Caller| {
                 let mut leases = state.leases().range(from..);
@@ -260,7 +262,8 @@ impl Lease for LeaseService {
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
         let shared = self.0.clone();
-        let (leader_required, drain) = (require_leader(&request), drain_of(&request));
+        let leader_required = require_leader(&request);
+        let drain = drain_of(&request);
         let client = Credentials::of(&request);
         let charge = Charge::of(request.extensions());
         let requests = request.into_inner();

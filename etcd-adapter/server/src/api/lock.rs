@@ -52,7 +52,8 @@ impl Drop for Contender {
 #[tonic::async_trait]
 impl Lock for LockService {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
-        let (client, drain) = (Credentials::of(&request), drain_of(&request));
+        let client = Credentials::of(&request);
+        let drain = drain_of(&request);
         let charge = Charge::of(request.extensions());
         let LockRequest { name, lease } = request.into_inner();
         let shared = &self.0;

@@ -122,7 +122,8 @@ fn errors(has_leader: bool, alarms: &[Alarm]) -> Vec<String> {
 /// The major and minor number of a version such as `3.6` or `3.6.0`. `None` if the text is no version.
 fn minor_of(version: &str) -> Option<(u64, u64)> {
     let mut parts = version.split('.').map(|part| part.parse::<u64>().ok());
-    let (major, minor) = (parts.next()??, parts.next()??);
+    let major = parts.next()??;
+    let minor = parts.next()??;
     parts.all(|part| part.is_some()).then_some((major, minor))
 }
 
@@ -210,8 +211,11 @@ impl Maintenance for MaintenanceService {
     /// Asks for a full sweep, and answers when it has ended. The sweep goes on if the call ends earlier.
     async fn defragment(&self, request: Request<DefragmentRequest>) -> Result<Response<DefragmentResponse>, Status> {
         self.0.check_root(&Credentials::of(&request)).await?;
-        let (replica, drain, began) = (&self.0.replica, drain_of(&request), Instant::now());
-        let (store, revision) = (replica.view.store(), replica.view.compact_revision());
+        let replica = &self.0.replica;
+        let drain = drain_of(&request);
+        let began = Instant::now();
+        let store = replica.view.store();
+        let revision = replica.view.compact_revision();
         store.request_full_sweep(revision);
         // No full sweep begins beside an open snapshot, and a checkpoint keeps one open for minutes. Then wait only for
         // a shallow sweep, after which Status shows the same size.

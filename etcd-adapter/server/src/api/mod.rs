@@ -171,7 +171,9 @@ impl Shared {
         command: Command,
         caller: Option<Caller>,
     ) -> Result<Reply, Status> {
-        let (kind, key, began) = (Kind::of(&command), slow_requests::key(&command), Instant::now());
+        let kind = Kind::of(&command);
+        let key = slow_requests::key(&command);
+        let began = Instant::now();
         let is_renewal = matches!(command, Command::KeepAlive { .. });
         let is_limited = caller.as_ref().is_some_and(|caller| self.is_tenant(caller));
         let is_of_lease = is_renewal || matches!(command, Command::LeaseGrant { .. } | Command::LeaseRevoke { .. });

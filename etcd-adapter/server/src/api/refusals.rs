@@ -74,7 +74,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn clients_that_retry_at_once_are_held_to_the_rate() {
-        let (refusals, began) = (&Refusals::new(1 << 30), Instant::now());
+        let refusals = &Refusals::new(1 << 30);
+        let began = Instant::now();
         let retry = |_| async move {
             for _ in 0..40 {
                 refusals.wait_for_turn(REQUEST_BYTES).await;

@@ -121,7 +121,8 @@ impl Services {
         request: Request<Body>,
     ) -> Result<Response<Body>, Status> {
         let (mut head, body) = request.into_parts();
-        let (charge, is_gzip) = (Charge::of(&head.extensions), take_encoding(&mut head.headers)?);
+        let charge = Charge::of(&head.extensions);
+        let is_gzip = take_encoding(&mut head.headers)?;
         let mut messages = RequestMessages::new(body, method, self.shared.message_bytes_max(), is_gzip, charge.clone());
         if !method.streams_requests {
             let message = messages.only().await?;

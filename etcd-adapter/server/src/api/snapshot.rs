@@ -124,7 +124,8 @@ fn next_message(written: &mut Bytes, left: &mut u64) -> Option<SnapshotResponse>
         return None;
     }
     *left = left.saturating_sub(length as u64);
-    let (blob, version) = (written.split_to(length), STORAGE_VERSION.into());
+    let blob = written.split_to(length);
+    let version = STORAGE_VERSION.into();
     Some(SnapshotResponse { header: None, remaining_bytes: *left, blob, version })
 }
 

@@ -88,7 +88,8 @@ impl Services {
         let mut is_grpc = false;
         let mut leader_required = false;
         let mut version = None;
-        let (mut timeout, mut token) = (None, None);
+        let mut timeout = None;
+        let mut token = None;
         for (name, value) in request.headers() {
             let value = value.as_bytes();
             match name.as_str().as_bytes() {

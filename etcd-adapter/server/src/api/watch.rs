@@ -75,8 +75,10 @@ type Requests = BoxStream<'static, Result<WatchRequest, Status>>;
 impl WatchService {
     pub fn open(&self, request: tonic::Request<Requests>) -> Result<Response<Body>, Status> {
         let shared = self.0.clone();
-        let (leader_required, drain) = (require_leader(&request), drain_of(&request));
-        let (client, charge) = (Credentials::of(&request), Charge::of(request.extensions()));
+        let leader_required = require_leader(&request);
+        let drain = drain_of(&request);
+        let client = Credentials::of(&request);
+        let charge = Charge::of(request.extensions());
         if leader_required && !shared.replica.has_leader() {
             return Err(shared.no_leader());
         }
@@ -129,7 +131,8 @@ impl Outbound {
         let (queue, queued) = mpsc::channel(OUTBOUND_MAX);
         let byte_permits = Arc::new(Semaphore::new(OUTBOUND_BYTES_MAX));
         let responses = ReceiverStream::new(queued).map(|(response, _, counted): QueuedResponse| (response, counted));
-        let (tenant, queued) = Default::default();
+        let tenant = Default::default();
+        let queued = Default::default();
         (Outbound { queue, byte_permits, memory, tenant, sending, queued }, responses.boxed())
     }
 
@@ -158,7 +161,8 @@ impl Outbound {
             // Check once per `READ_TIMEOUT`, and only while responses are queued, so that an idle stream needs no
             // timer.
             loop {
-                let (taken, waited) = (self.sending.taken(), is_waiting());
+                let taken = self.sending.taken();
+                let waited = is_waiting();
                 tokio::time::sleep(READ_TIMEOUT).await;
                 if !is_waiting() {
                     break;
@@ -319,7 +323,8 @@ impl Stream {
 
     async fn on_create(&mut self, request: WatchCreateRequest) -> Result<(), End> {
         let filters = |kind: FilterType| request.filters.contains(&kind.into());
-        let (no_put, no_delete) = (filters(FilterType::Noput), filters(FilterType::Nodelete));
+        let no_put = filters(FilterType::Noput);
+        let no_delete = filters(FilterType::Nodelete);
         if request.start_revision < 0 {
             self.session.refuse(COMPACTED.1);
             return Ok(());
@@ -335,7 +340,8 @@ impl Stream {
             // because clients retry after a failed stream, but give up after a refused watch.
             Err(status) if status.code() == Code::Unavailable => return Err(End::Failed(status)),
             Err(status) => {
-                let (code, text) = (status.code(), status.message());
+                let code = status.code();
+                let text = status.message();
                 self.session.refuse(format!("rpc error: code = {code:?} desc = {text}"));
                 return Ok(());
             }
@@ -385,7 +391,8 @@ impl Stream {
 
     /// Whether one more watcher stays within a fair share. All streams of a tenant have one share together.
     fn has_memory_for_watcher(&self, bytes: usize) -> bool {
-        let (memory, of_stream) = (&self.shared.memory, self.watchers_memory[0].bytes());
+        let memory = &self.shared.memory;
+        let of_stream = self.watchers_memory[0].bytes();
         let (held, root_share) = match (self.outbound.tenant.get(), &self.user_memory) {
             (Some(tenant), _) => (tenant.watchers.held(), 0),
             (None, Some(_)) => (of_stream, memory.root_watchers.share()),
@@ -404,7 +411,8 @@ impl Stream {
 
     /// Sends the items that are queued in the session.
     async fn pump(&mut self) -> Result<(), End> {
-        let (began, sent) = (Instant::now(), self.events_sent);
+        let began = Instant::now();
+        let sent = self.events_sent;
         let pumped = self.pump_unmeasured().await;
         if self.events_sent > sent {
             self.shared.metrics.watched(self.events_sent - sent, began.elapsed());
@@ -631,7 +639,8 @@ mod tests {
         let events = |revision, count, bytes| vec![(revision, Bytes::from(vec![0; bytes])); count];
         // Number of events in each response.
         let lengths = |all: Vec<(Revision, Bytes)>| {
-            let (mut lengths, mut written) = (Vec::new(), EncodedEvents::default());
+            let mut lengths = Vec::new();
+            let mut written = EncodedEvents::default();
             for (revision, event) in all {
                 if !written.events.is_empty() && !written.takes(revision, EVENTS_BYTES_MAX) {
                     lengths.push(std::mem::take(&mut written).events.len());

@@ -44,7 +44,8 @@ pub fn body(mut responses: Responses, charges: Charges, sending: Arc<Sending>) -
     // The large response that waits for its reservation.
     let mut large: Option<BoxFuture<'static, Result<Bytes, Status>>> = None;
     // The status of the call, once it is known, and whether it was sent.
-    let (mut end, mut has_ended) = (None::<Status>, false);
+    let mut end = None::<Status>;
+    let mut has_ended = false;
     let frames = futures::stream::poll_fn(move |context| {
         let mut chunk = Vec::new();
         while end.is_none()
@@ -110,7 +111,8 @@ mod tests {
             let sending = Arc::<Sending>::default();
             (body(responses, budget.watch_copies.charges(None), sending.clone()), sending)
         };
-        let ((mut unread, of_unread), (mut other, of_other)) = (stream(), stream());
+        let (mut unread, of_unread) = stream();
+        let (mut other, of_other) = stream();
         let unsent = unread.frame().await;
         assert!(timeout(Duration::from_secs(5), other.frame()).await.is_err(), "both copies exist at once");
         assert!(of_unread.is_lost() && !of_other.is_lost());

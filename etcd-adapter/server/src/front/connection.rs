@@ -110,7 +110,8 @@ struct ConnectionHandler {
 impl Front {
     /// Serves a connection until the client closes it. Once the drain begins, closes the connection gracefully.
     pub async fn serve(self, stream: Stream, drain: Drain) {
-        let (is_probe, address) = (self.services.is_none(), stream.address());
+        let is_probe = self.services.is_none();
+        let address = stream.address();
         let served = pin!(self.serve_socket(stream, drain));
         if !is_probe {
             served.await;
@@ -145,7 +146,8 @@ impl Front {
             let client = Credentials { common_name: CommonName::of(certificate.as_ref()), ..client };
             return self.serve_http(io, client, has_tls, drain).await;
         };
-        let (drain, is_proven) = (standby_service.drain(), certificate.is_some());
+        let drain = standby_service.drain();
+        let is_proven = certificate.is_some();
         match tunnel::receive(io, standby_service.for_peer(certificate), drain.clone()).await {
             Ok(io) => {
                 // `io.name` and `io.has_tls` describe the forwarded client, as claimed by the other end of the tunnel.
@@ -164,7 +166,8 @@ impl Front {
     where
         I: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
-        let (transport, memory) = (self.transport, self.memory.account(client.address.clone()));
+        let transport = self.transport;
+        let memory = self.memory.account(client.address.clone());
         let client = Credentials { charges: Some(memory.charges.clone()), ..client };
         let leaving = drain.leaving().clone();
         let drain_timeout = async {
@@ -234,7 +237,8 @@ pub async fn admitted(
     tls: Option<Arc<Certificates>>,
     also_plain: bool,
 ) -> io::Result<(Box<dyn Io>, Security)> {
-    let (address, mut stream) = (stream.address(), stream.bare());
+    let address = stream.address();
+    let mut stream = stream.bare();
     let Some(tls) = tls else { return Ok((stream, Security::default())) };
     if also_plain {
         // A silent socket may be a handshake, so it counts as one.

@@ -52,12 +52,13 @@ where
     I: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     F: Future<Output = Response<Body>>,
 {
-    let (overdue, ended) = (CancellationToken::new(), CancellationToken::new());
+    let overdue = CancellationToken::new();
+    let ended = CancellationToken::new();
     let service = hyper::service::service_fn(|mut request: Request<Incoming>| {
         let charge = charges.begin(Arc::new(Cancelling(ended.clone())).into());
         request.extensions_mut().insert(charge.clone());
-        let (responding, overdue) =
-            (respond(request.map(|body| RequestBody { body: Some(body), ended: ended.clone() })), overdue.clone());
+        let responding = respond(request.map(|body| RequestBody { body: Some(body), ended: ended.clone() }));
+        let overdue = overdue.clone();
         async { Ok::<_, Infallible>(SentBody::response(responding.await, charge, overdue)) }
     });
     let mut builder = hyper::server::conn::http1::Builder::new();
@@ -130,7 +131,8 @@ impl Drop for RequestBody {
         if let Some(body) = self.body.take().filter(|body| !http_body::Body::is_end_stream(body))
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
-            let (mut rest, ended) = (Limited::new(body, SKIP_BYTES_MAX), self.ended.clone());
+            let mut rest = Limited::new(body, SKIP_BYTES_MAX);
+            let ended = self.ended.clone();
             let skip = async move {
                 while let Some(is_read) = rest.frame().await.map(|frame| frame.is_ok()) {
                     if !is_read {

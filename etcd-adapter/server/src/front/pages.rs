@@ -154,7 +154,8 @@ impl Pages {
         let path = request.uri().path();
         let query: Vec<(String, String)> = parse_query(request.uri().query().unwrap_or_default());
         let get = request.method() == Method::GET;
-        let (headers, extensions) = (request.headers(), request.extensions());
+        let headers = request.headers();
+        let extensions = request.extensions();
         let client = || Credentials::new(headers, extensions.get().cloned().unwrap_or_default());
         if let Some(read) = self.other_metrics.get(path) {
             return match read().await {

@@ -52,7 +52,8 @@ fn make(wanted: &SelfSigned) -> Result<(X509, PKey<Private>), ErrorStack> {
     let mut serial = BigNum::new()?;
     serial.rand(127, MsbOption::ONE, false)?;
     let serial = serial.to_asn1_integer()?;
-    let (from, until) = (Asn1Time::days_from_now(0)?, Asn1Time::days_from_now(365 * u32::from(wanted.years))?);
+    let from = Asn1Time::days_from_now(0)?;
+    let until = Asn1Time::days_from_now(365 * u32::from(wanted.years))?;
 
     let mut builder = X509::builder()?;
     // Versions are counted from 0.

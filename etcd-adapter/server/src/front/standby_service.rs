@@ -45,7 +45,8 @@ impl StandbyService {
     /// because supervisors forward their clients to a server with such a certificate. Once there are users, only `root`
     /// can change a member's URLs.
     fn refusal(&self) -> Option<Answer> {
-        let (peers, view) = (&self.shared.config.peers, &self.shared.replica.view);
+        let peers = &self.shared.config.peers;
+        let view = &self.shared.replica.view;
         let Some(certificate) = &self.peer else {
             return view.with_state(|state| state.auth().is_enabled()).then_some(Answer::NotAuthenticated);
         };

@@ -165,7 +165,8 @@ impl System {
             Some(it) if it.is_current => (it.partitions.clone(), ""),
             Some(it) => (it.partitions.clone(), "These sizes may be stale, because the adapter lacks the journal."),
         };
-        let (adapters, partitions_note) = (combine(best, reports, silent), partitions_note.to_owned());
+        let adapters = combine(best, reports, silent);
+        let partitions_note = partitions_note.to_owned();
         let mut system =
             System { view, journal: journal.to_owned(), adapters, partitions, partitions_note, archive: String::new() };
         system.add_problems_of_adapters(silent);
@@ -235,8 +236,8 @@ impl System {
             if cut_off.is_empty() || cut_off.len() < reports.len() {
                 return Some(Verdict::unknown("no node answers", &format!("{CHECK} (status.md).")));
             }
-            let (which, advice) =
-                (cut_off.join(" and "), format!("{CHECK}. If they are lost, follow lost-majority.md."));
+            let which = cut_off.join(" and ");
+            let advice = format!("{CHECK}. If they are lost, follow lost-majority.md.");
             return Some(Verdict::stopped(&format!("Writes through {which}"), "no node answers", &advice));
         }
         if reports.iter().any(|it| self.is_foreign(it)) {
@@ -331,7 +332,8 @@ mod tests {
     /// Three sound nodes, and a former one.
     fn nodes(archived_ms: Option<u64>) -> Answer {
         let member = |node_id| {
-            let (name, role) = (format!("n{node_id}"), "voter".into());
+            let name = format!("n{node_id}");
+            let role = "voter".into();
             MemberStatus { node_id, address: name.clone(), name, role, ..MemberStatus::default() }
         };
         let status = |node_id| NodeStatus {
@@ -374,7 +376,8 @@ mod tests {
 
     #[test]
     fn the_verdict_covers_adapters_partitions_and_the_archive() {
-        let (well, none) = (|| report(Ready, &[], Ready), || Err("refused".to_owned()));
+        let well = || report(Ready, &[], Ready);
+        let none = || Err("refused".to_owned());
         let full = vec![Partition { name: "events".into(), bytes: 9, quota: Some(9), keys: 1 }];
         let table = [
             (nodes(None), Some(well()), "All is well."),

@@ -99,11 +99,13 @@ impl Usage {
     /// A walk holds `turn`, so that many callers together cost no more time and memory at once than one does.
     pub(super) async fn of(shared: &Shared, turn: &Mutex<()>, prefix: &str, with_rates: bool) -> Result<Usage, String> {
         let view = &shared.replica.view;
-        let (first, before) = (view.revision() + 1, BTreeMap::from_iter(shared.metrics.writers.all()));
+        let first = view.revision() + 1;
+        let before = BTreeMap::from_iter(shared.metrics.writers.all());
         if with_rates {
             sleep(SAMPLED).await;
         }
-        let (sampled, mut clients) = (first..view.revision() + 1, Vec::new());
+        let sampled = first..view.revision() + 1;
+        let mut clients = Vec::new();
         for (client, now) in shared.metrics.writers.all() {
             let sampled_writes = now.writes - before.get(&client).map_or(0, |before| before.writes);
             clients.push(Client { client: client.into(), bytes: now.bytes, writes: now.writes, sampled_writes });
@@ -114,7 +116,8 @@ impl Usage {
             while !view.with_state(|state| scan.step(state.index(), STEP_KEYS)) {
                 yield_now().await;
             }
-            let (report, mut keys) = (scan.finish(), Vec::new());
+            let report = scan.finish();
+            let mut keys = Vec::new();
             for found in &report.keys {
                 let puts = (!found.latest.is_tombstone()).then_some(found.latest.version);
                 let manager = manager(shared, found).await;
@@ -126,7 +129,8 @@ impl Usage {
                 totals: (*usage).into(),
             };
             let lease_bytes = view.with_state(|state| state.logical_bytes() - state.index().logical_bytes());
-            let (parts, outside_bytes) = (report.parts.iter().map(part).collect(), report.outside_bytes + lease_bytes);
+            let parts = report.parts.iter().map(part).collect();
+            let outside_bytes = report.outside_bytes + lease_bytes;
             Usage { parts, rest: report.rest.into(), outside_bytes, keys, clients }
         };
         timeout(WALK_MAX, walk).await.map_err(|_| "reading the keys took too long: ask for a longer prefix".into())
@@ -135,7 +139,8 @@ impl Usage {
 
 /// The field manager that wrote most of a key's newest values. `None` if they show none, as encrypted values do.
 async fn manager(shared: &Shared, found: &KeyUsage) -> Option<String> {
-    let (key, mut managers) = (Bytes::copy_from_slice(&found.key), Vec::new());
+    let key = Bytes::copy_from_slice(&found.key);
+    let mut managers = Vec::new();
     // Revision 0 is the published one. The index may be ahead of it.
     let mut revision = if found.latest.is_tombstone() { found.latest.at.main - 1 } else { 0 };
     for _ in 0..VALUES_MAX {

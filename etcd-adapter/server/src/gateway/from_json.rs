@@ -257,7 +257,8 @@ mod tests {
         let read = txn(r#"{"compare": [{"key": "YQ==", "result": "LESS", "target": 1, "createRevision": "5"}, {}],
             "success": [{"request_txn": {"failure": [{"requestPut": {"value": "__-_", "lease": -1, "prev_kv": true}}]}}],
             "failure": null, "unknown": [{"a": "]"}]}"#);
-        let (result, target_union) = (CompareResult::Less.into(), Some(TargetUnion::CreateRevision(5)));
+        let result = CompareResult::Less.into();
+        let target_union = Some(TargetUnion::CreateRevision(5));
         let compare = Compare { key: "a".into(), result, target: 1, target_union, ..Default::default() };
         let put = PutRequest { value: vec![255, 255, 191].into(), lease: -1, prev_kv: true, ..Default::default() };
         let inner =

@@ -119,7 +119,8 @@ impl<B> Requests<B> {
     /// Waits for a reservation once the object has turned out to be large.
     fn poll_admission(&mut self, context: &mut Context<'_>) -> Poll<()> {
         if self.admission.is_none() && self.text.len() > SMALL_BYTES && !self.charge.is_reserved() {
-            let (charge, bytes) = (self.charge.clone(), COPIES * self.expected.max(self.text.len()));
+            let charge = self.charge.clone();
+            let bytes = COPIES * self.expected.max(self.text.len());
             self.admission = Some(async move { charge.reserve(bytes).await }.boxed());
         }
         if let Some(admission) = &mut self.admission {
@@ -301,7 +302,9 @@ mod tests {
     fn objects_are_found_wherever_their_text_is_cut() {
         let text = br#" {"a":"}\"{\\"}{"b":[{"c":{}}]} {"#;
         for cut in 0..text.len() {
-            let (mut rest, mut object, mut found) = (Vec::new(), Object::default(), Vec::new());
+            let mut rest = Vec::new();
+            let mut object = Object::default();
+            let mut found = Vec::new();
             for piece in [&text[..cut], &text[cut..]] {
                 rest.extend_from_slice(piece);
                 while let Some(end) = object.end(&rest).unwrap() {

@@ -181,7 +181,8 @@ impl AdapterProcess {
             let accepts = match order {
                 Order::Accept { served_elsewhere } => {
                     let accepts = adapter.take_back(served_elsewhere).await;
-                    let (name, addresses) = (&config.name, adapter.addresses.join(","));
+                    let name = &config.name;
+                    let addresses = adapter.addresses.join(",");
                     if accepts {
                         tracing::info!(name, addresses, "ready to serve client requests")
                     } else {

@@ -20,7 +20,8 @@ pub async fn run(config: Config) -> Result<(), End> {
             started = manager.extend_timeout_during(Adapter::start_in(config.clone(), env.clone(), None, None)) => started,
         };
         let mut adapter = started?;
-        let (name, addresses) = (&config.name, adapter.addresses.join(","));
+        let name = &config.name;
+        let addresses = adapter.addresses.join(",");
         tracing::info!(name, addresses, "ready to serve client requests");
         manager.ready();
         let failed = tokio::select! {

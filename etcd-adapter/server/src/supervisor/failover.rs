@@ -105,7 +105,9 @@ impl Failover {
                 () = sleep(TUNNEL_IDLE_MAX) => continue,
                 stream = listener.next() => stream,
             };
-            let (failover, recall, url) = (self.clone(), recall.clone(), listener.url.clone());
+            let failover = self.clone();
+            let recall = recall.clone();
+            let url = listener.url.clone();
             tokio::spawn(async move {
                 failover.forwarded_total.fetch_add(1, Ordering::Relaxed);
                 failover.forwarded.fetch_add(1, Ordering::Relaxed);

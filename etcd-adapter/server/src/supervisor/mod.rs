@@ -299,7 +299,8 @@ impl Supervisor {
         policy: &mut SupervisionPolicy,
         signals: &mut Signals,
     ) -> anyhow::Result<Next<SupervisorError>> {
-        let (mut silence, mut stats) = (interval(CHECK_EVERY), interval(CHECK_EVERY));
+        let mut silence = interval(CHECK_EVERY);
+        let mut stats = interval(CHECK_EVERY);
         silence.set_missed_tick_behavior(MissedTickBehavior::Delay);
         stats.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut starting = interval(STARTING_EVERY);
@@ -405,7 +406,8 @@ impl Supervisor {
     /// if the supervisor is to stop, too.
     async fn wait(&mut self, child: &mut AdapterProcess, signals: &mut Signals) -> io::Result<Option<ExitStatus>> {
         let mut overdue = pin!(sleep(STOP_MAX));
-        let (mut killed, mut stopping) = (false, false);
+        let mut killed = false;
+        let mut stopping = false;
         loop {
             tokio::select! {
                 biased;

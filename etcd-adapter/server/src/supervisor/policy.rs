@@ -295,7 +295,8 @@ mod tests {
         fn silent_from(&mut self, millis: u64, evidence: impl Fn(u64) -> (bool, bool)) -> u64 {
             let mut caught_up = Some(self.after(millis));
             let kills = |silence: &u64| {
-                let (now, (has_run, answers)) = (self.after(millis + silence), evidence(*silence));
+                let now = self.after(millis + silence);
+                let (has_run, answers) = evidence(*silence);
                 self.policy.on_silence(now, has_run, caught_up);
                 assert!(self.policy.needs_others());
                 if answers {

@@ -117,7 +117,8 @@ async fn unread_answers_are_bounded_in_memory_and_time() {
     until_nonzero(&world, "adapter_answers_waiting").await;
     let mut kv = world.kv.clone();
     let reader = tokio::spawn(async move { kv.range(everything()).await.map(tonic::Response::into_inner) });
-    let (mut most, mut gets) = (0, 0);
+    let mut most = 0;
+    let mut gets = 0;
     eventually("the reader is answered", async || {
         most = most.max(gauge(&world, ANSWERS).await);
         let small = world.range(RangeRequest { key: bytes("small"), ..Default::default() }).await.unwrap();
@@ -179,7 +180,8 @@ async fn the_keys_of_a_lease_are_listed_within_the_budget() {
 async fn the_list_of_all_leases_takes_memory_of_the_budget() {
     const LEASES: i64 = 2500;
     let world = World::new().await;
-    let (shared, client) = (&world.adapter.shared, Credentials::default());
+    let shared = &world.adapter.shared;
+    let client = Credentials::default();
     // The list is sorted by expiry. Give higher IDs shorter TTLs, so that this order is the reverse of the IDs.
     let grants = (1..=LEASES).map(|id| shared.grant(&client, id, 100_000 - 10 * id));
     for granted in futures::future::join_all(grants).await {

@@ -40,14 +40,16 @@ fn is_refused(status: &Status) -> bool {
 
 #[tokio::test]
 async fn a_failover_refuses_unsent_requests_and_answers_sent_ones() {
-    let (faulty, dir) = (FaultyJournal::wrap(&MemoryJournal::new("away")), tempfile::tempdir().unwrap());
+    let faulty = FaultyJournal::wrap(&MemoryJournal::new("away"));
+    let dir = tempfile::tempdir().unwrap();
     let args = ["etcd-adapter", "--journal-endpoints=127.0.0.1:1", "--listen-client-urls=http://127.0.0.1:0"];
     let data = ["--advertise-client-urls=http://127.0.0.1:0", "--data-dir", dir.path().to_str().unwrap()];
     let config = calm(args.into_iter().chain(data));
     let mut adapter = Adapter::start_on(config, Some(Arc::new(faulty.clone()))).await.unwrap();
     let kv = KvClient::new(connect(&adapter));
     let put = |key: &str| {
-        let (mut kv, key) = (kv.clone(), bytes(key));
+        let mut kv = kv.clone();
+        let key = bytes(key);
         tokio::spawn(async move { kv.put(PutRequest { key, ..Default::default() }).await })
     };
     put("before").await.unwrap().unwrap();
@@ -100,7 +102,8 @@ async fn clients_return_only_to_an_adapter_that_caught_up() {
 
 #[tokio::test]
 async fn readyz_names_the_trouble_that_keeps_reads_waiting() {
-    let (faulty, dir) = (FaultyJournal::wrap(&MemoryJournal::new("waiting")), tempfile::tempdir().unwrap());
+    let faulty = FaultyJournal::wrap(&MemoryJournal::new("waiting"));
+    let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("metrics");
     let config = config(&[&format!("--listen-metrics-urls=unix://{}", socket.display())], "http://127.0.0.1:0");
     let adapter = Adapter::start_on(config, Some(Arc::new(faulty.clone()))).await.unwrap();

@@ -95,7 +95,8 @@ async fn reopen(endpoint: Endpoint, kind: usize, revision: i64) -> usize {
 #[ignore = "a benchmark"]
 fn cost_of_streams_that_reopen_in_the_past() {
     let behind: usize = std::env::var("BEHIND").map_or(50_000, |behind| behind.parse().unwrap());
-    let (servers, clients) = (runtime("adapter"), runtime("client"));
+    let servers = runtime("adapter");
+    let clients = runtime("client");
     let dir = tempfile::tempdir_in("/dev/shm").unwrap();
     let data = dir.path().display().to_string();
     let listen = "http://127.0.0.1:0";
@@ -106,7 +107,8 @@ fn cost_of_streams_that_reopen_in_the_past() {
     let adapter = servers.block_on(Adapter::start_in(config, Env::default(), Some(journal), None)).unwrap();
     let shared = adapter.shared.clone();
     let put = |key: String, letter: usize| {
-        let (shared, value) = (shared.clone(), vec![b'a' + (letter % 26) as u8; 400]);
+        let shared = shared.clone();
+        let value = vec![b'a' + (letter % 26) as u8; 400];
         let request = PutRequest { key: key.into(), value: value.into(), ..Default::default() };
         async move { shared.put(&Credentials::default(), request).await }
     };
@@ -127,7 +129,8 @@ fn cost_of_streams_that_reopen_in_the_past() {
 
     let endpoint = Endpoint::from_shared(format!("http://{}", adapter.addresses[0])).unwrap().tcp_nodelay(true);
     clients.block_on(async {
-        let (puts, gets) = (endpoint.connect().await.unwrap(), endpoint.connect().await.unwrap());
+        let puts = endpoint.connect().await.unwrap();
+        let gets = endpoint.connect().await.unwrap();
         for round in ["idle", "reopening"] {
             let stop = CancellationToken::new();
             let probes = futures::future::join(
@@ -141,7 +144,8 @@ fn cost_of_streams_that_reopen_in_the_past() {
                 }),
             );
             let work = async {
-                let (before, began) = (cpu_times(), Instant::now());
+                let before = cpu_times();
+                let began = Instant::now();
                 let streams = if round == "idle" { 0 } else { KINDS };
                 let reading = (0..streams).map(|kind| tokio::spawn(reopen(endpoint.clone(), kind, first)));
                 let events: usize = futures::future::join_all(reading).await.into_iter().map(Result::unwrap).sum();

@@ -169,8 +169,12 @@ async fn start_with(dir: &Path, own: &Certified, trusted: &[&Certified], more: &
 async fn srv_5_client_certificates_that_etcd_accepts_are_accepted() {
     let dir = tempfile::tempdir().unwrap();
     // Two authorities have the same name, as during a renewal.
-    let (earlier, ca, large) = (CA.make("ca", None), CA.make("ca", None), Kind { is_ca: true, ..P521 }.make("x", None));
-    let (old, own, pinned) = (VERSION_1.make("old", None), CA.make("own", None), USUAL.make("pinned", None));
+    let earlier = CA.make("ca", None);
+    let ca = CA.make("ca", None);
+    let large = Kind { is_ca: true, ..P521 }.make("x", None);
+    let old = VERSION_1.make("old", None);
+    let own = CA.make("own", None);
+    let pinned = USUAL.make("pinned", None);
     let trusted = [&earlier, &ca, &large, &old, &own, &pinned];
     let adapter = start_with(dir.path(), &USUAL.make("server", Some(&ca)), &trusted, &[]).await;
     let rsa = || PKey::from_rsa(Rsa::generate(2048).unwrap()).unwrap();
@@ -196,7 +200,8 @@ async fn srv_5_client_certificates_that_etcd_accepts_are_accepted() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn srv_5_client_certificates_that_etcd_refuses_are_refused() {
     let dir = tempfile::tempdir().unwrap();
-    let (ca, pinned) = (CA.make("ca", None), USUAL.make("pinned", None));
+    let ca = CA.make("ca", None);
+    let pinned = USUAL.make("pinned", None);
     let adapter = start_with(dir.path(), &USUAL.make("server", Some(&ca)), &[&ca, &pinned], &[]).await;
     assert!(serves(&adapter, Some(&USUAL.make("a", Some(&ca)))) && !serves(&adapter, None));
     let for_servers = Kind { usages: &["serverAuth"], ..CA };

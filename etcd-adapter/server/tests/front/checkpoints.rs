@@ -54,7 +54,9 @@ async fn registered(journal: &MemoryJournal) -> Vec<Registered> {
 async fn restore(journal: &MemoryJournal, checkpoint: &Checkpoint) -> (State, Vec<Row>, Manifest) {
     let pieces = journal.checkpoint(checkpoint.id);
     let mut tail = pieces.tail(Position(1)).await.unwrap();
-    let (mut decoder, mut restore, mut rows) = (Decoder::new().unwrap(), Restore::new(), Vec::new());
+    let mut decoder = Decoder::new().unwrap();
+    let mut restore = Restore::new();
+    let mut rows = Vec::new();
     loop {
         for piece in tail.next().await.unwrap().unwrap().entries {
             let manifest = decoder.piece(&piece.payload, &mut |item| {
@@ -77,10 +79,12 @@ async fn restore(journal: &MemoryJournal, checkpoint: &Checkpoint) -> (State, Ve
 
 /// Runs one client that puts, deletes and uses leases in an endless loop.
 async fn work(channel: Channel) {
-    let (mut kv, mut leases) = (KvClient::new(channel.clone()), LeaseClient::new(channel));
+    let mut kv = KvClient::new(channel.clone());
+    let mut leases = LeaseClient::new(channel);
     for n in 0.. {
         let lease = leases.lease_grant(LeaseGrantRequest { ttl: 600, id: 0 }).await.unwrap().into_inner().id;
-        let (key, value) = (bytes(&format!("k{}", n % 50)), bytes(&format!("{n}").repeat(100)));
+        let key = bytes(&format!("k{}", n % 50));
+        let value = bytes(&format!("{n}").repeat(100));
         let put = PutRequest { key, value, lease: if n % 3 == 0 { lease } else { 0 }, ..Default::default() };
         kv.put(put).await.unwrap();
         if n % 5 == 0 {
@@ -93,7 +97,9 @@ async fn work(channel: Channel) {
 async fn a_checkpoint_holds_its_position_and_allows_a_trim() {
     let journal = MemoryJournal::new("checkpoints");
     let faulty_journals = [FaultyJournal::wrap(&journal), FaultyJournal::wrap(&journal)];
-    let (mut adapters, mut dirs, mut workers) = (Vec::new(), Vec::new(), Vec::new());
+    let mut adapters = Vec::new();
+    let mut dirs = Vec::new();
+    let mut workers = Vec::new();
     for (name, faulty) in ["one", "two"].into_iter().zip(&faulty_journals) {
         let dir = tempfile::tempdir().unwrap();
         let config = config(name, &dir.path().display().to_string());

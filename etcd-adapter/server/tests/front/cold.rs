@@ -147,7 +147,8 @@ async fn a_replay_that_meets_a_gap_restarts_from_a_checkpoint() {
     let (_one, first) = start(&FaultyJournal::wrap(&journal), dirs[0].path(), "one").await;
     put(&first, "k", "0", 0).await;
     checkpoints.register().await;
-    let (lagging, dir) = (FaultyJournal::wrap(&journal), dirs[1].path().to_owned());
+    let lagging = FaultyJournal::wrap(&journal);
+    let dir = dirs[1].path().to_owned();
     lagging.pause_tails(true);
     let faulty = lagging.clone();
     let starting = tokio::spawn(async move { start(&faulty, &dir, "other").await });
@@ -229,7 +230,8 @@ async fn a_checkpoint_beyond_a_disputed_entry_ends_the_dispute() {
         journal.append(Entry::new(encode(&body))).await.unwrap();
     }
     let dir = tempfile::tempdir().unwrap();
-    let (config, faulty) = (config(dir.path(), "one"), FaultyJournal::wrap(&journal));
+    let config = config(dir.path(), "one");
+    let faulty = FaultyJournal::wrap(&journal);
     let mut starting = Box::pin(Adapter::start_on(config, Some(Arc::new(faulty))));
     timeout(Duration::from_secs(1), &mut starting).await.map(drop).expect_err("a disputed replay must wait");
     Checkpoints::of(&journal).await.register().await;
@@ -262,7 +264,8 @@ const NOW_MS: u64 = 1_800_000_000_000;
 /// Restores a new journal at each of these times, and writes 60 puts after each restore. Returns the revisions that
 /// clients see after the last restore.
 async fn revisions_after_restores(times_ms: &[u64]) -> RangeInclusive<i64> {
-    let (journal, mut seen) = (MemoryJournal::new("restored"), 0..=0);
+    let journal = MemoryJournal::new("restored");
+    let mut seen = 0..=0;
     for &now_ms in times_ms {
         journal.restore();
         let dir = tempfile::tempdir().unwrap();

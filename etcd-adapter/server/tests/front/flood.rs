@@ -65,7 +65,9 @@ async fn w_15_events_arrive_while_requests_for_progress_never_end() {
             }
         }
     });
-    let (mut covered, mut progress_count, mut events) = (0, 0u64, 0);
+    let mut covered = 0;
+    let mut progress_count = 0u64;
+    let mut events = 0;
     let deadline = Instant::now() + PATIENCE;
     while progress_count < 10_000 || events < 20 {
         let revision = world.put("k", "1").await;

@@ -36,7 +36,8 @@ async fn empty_journal() -> MemoryJournal {
 /// Imports an etcd database into a new journal, and starts an adapter on that journal.
 async fn import<R: Read>(file: &[u8], log: impl FnOnce(&Reader<Cursor<Vec<u8>>>) -> Option<Tail<R>>) -> Imported {
     let mut reader = Reader::new(Cursor::new(recorded(file))).unwrap();
-    let (log, store) = (log(&reader), Store::memory(Arc::new(Memory::new())));
+    let log = log(&reader);
+    let store = Store::memory(Arc::new(Memory::new()));
     let mut content = Content::read(&mut reader, log, store, &mut |_, _| ()).await.unwrap();
     let journal = empty_journal().await;
     content.write(&journal, &mut |_, _| ()).await.unwrap();

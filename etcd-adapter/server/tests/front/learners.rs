@@ -41,8 +41,8 @@ impl Node {
     async fn start(faulty: &FaultyJournal, name: &str, peer_url: &str, state: &str) -> Node {
         let listen = "http://127.0.0.1:0";
         let cluster = format!("--initial-cluster={name}={peer_url},other=https://127.0.0.1:1");
-        let (peer, state) =
-            (format!("--initial-advertise-peer-urls={peer_url}"), format!("--initial-cluster-state={state}"));
+        let peer = format!("--initial-advertise-peer-urls={peer_url}");
+        let state = format!("--initial-cluster-state={state}");
         let args = ["etcd-adapter", "--ephemeral", "--name", name, &peer, &state, &cluster];
         let args = args.into_iter().chain(["--listen-client-urls", listen, "--advertise-client-urls", listen]);
         let config = calm(args);

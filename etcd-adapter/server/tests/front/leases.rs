@@ -105,7 +105,8 @@ async fn a_renewal_refused_by_backpressure_gets_unavailable() {
     let txn = TxnRequest { success: puts.clone(), failure: puts, ..Default::default() };
     let mut txns = JoinSet::new();
     for _ in 0..6 {
-        let (mut kv, txn) = (KvClient::new(channel.clone()), txn.clone());
+        let mut kv = KvClient::new(channel.clone());
+        let txn = txn.clone();
         txns.spawn(async move { kv.txn(txn).await });
     }
     let refused = txns.join_next().await.unwrap().unwrap().unwrap_err();

@@ -102,7 +102,8 @@ async fn mt_10_a_snapshot_can_be_saved_without_the_journal() {
 #[tokio::test]
 async fn a_replay_reports_its_progress() {
     let journal = MemoryJournal::new("replayed");
-    let (healthy, lagging) = (FaultyJournal::wrap(&journal), FaultyJournal::wrap(&journal));
+    let healthy = FaultyJournal::wrap(&journal);
+    let lagging = FaultyJournal::wrap(&journal);
     let (_one, first) = start(&healthy, "one").await;
     put(first, "before").await.unwrap();
     lagging.pause_tails(true);
@@ -127,7 +128,8 @@ async fn a_replay_reports_its_progress() {
 #[tokio::test]
 async fn cl_1_a_silent_adapter_stays_a_member() {
     let journal = MemoryJournal::new("silence");
-    let (healthy, silent) = (FaultyJournal::wrap(&journal), FaultyJournal::wrap(&journal));
+    let healthy = FaultyJournal::wrap(&journal);
+    let silent = FaultyJournal::wrap(&journal);
     let (one, first) = start_watchful(&healthy, "healthy").await;
     let (mut other, second) = start(&silent, "silent").await;
     put(second.clone(), "before").await.unwrap();
@@ -155,7 +157,8 @@ async fn cl_1_a_silent_adapter_stays_a_member() {
 #[tokio::test]
 async fn a_timed_out_write_never_happens_after_a_restart() {
     let journal = MemoryJournal::new("silence");
-    let (healthy, silent) = (FaultyJournal::wrap(&journal), FaultyJournal::wrap(&journal));
+    let healthy = FaultyJournal::wrap(&journal);
+    let silent = FaultyJournal::wrap(&journal);
     let (one, first) = start_watchful(&healthy, "healthy").await;
     let (_other, second) = start_with(&silent, named("silent", &[ETCDS_TIMEOUTS])).await;
     put(second.clone(), "before").await.unwrap();
@@ -206,7 +209,8 @@ fn requiring_a_leader<T: Send + 'static>(
 async fn w_19_streams_that_require_a_leader_end_without_one() {
     let faulty = FaultyJournal::wrap(&MemoryJournal::new("silence"));
     let (_one, channel) = start_with(&faulty, named("one", &[ETCDS_TIMEOUTS])).await;
-    let (mut lease, mut watch) = (LeaseClient::new(channel.clone()), WatchClient::new(channel.clone()));
+    let mut lease = LeaseClient::new(channel.clone());
+    let mut watch = WatchClient::new(channel.clone());
     lease.lease_grant(LeaseGrantRequest { id: 7, ttl: 600 }).await.unwrap();
     let (request, _quiet) = requiring_a_leader::<LeaseKeepAliveRequest>(Vec::new());
     let mut quiet = lease.lease_keep_alive(request).await.unwrap().into_inner();
@@ -244,7 +248,8 @@ async fn w_19_streams_that_require_a_leader_end_without_one() {
 /// The standby adapter is ahead of the adapter to which its forwarded clients return.
 #[tokio::test]
 async fn a_returning_client_reads_no_older_state_than_at_the_standby() {
-    let (journal, dir) = (MemoryJournal::new("returning"), tempfile::tempdir().unwrap());
+    let journal = MemoryJournal::new("returning");
+    let dir = tempfile::tempdir().unwrap();
     let (standby, forwarded) = start(&FaultyJournal::wrap(&journal), "standby").await;
     let data = format!("--data-dir={}", dir.path().display());
     let urls = ["--listen-client-urls=http://127.0.0.1:0", "--advertise-client-urls=http://127.0.0.1:0"];
@@ -268,7 +273,8 @@ async fn a_returning_client_reads_no_older_state_than_at_the_standby() {
 #[tokio::test]
 async fn a_quiet_adapter_detects_a_stale_tail() {
     let journal = MemoryJournal::new("silence");
-    let (healthy, lagging) = (FaultyJournal::wrap(&journal), FaultyJournal::wrap(&journal));
+    let healthy = FaultyJournal::wrap(&journal);
+    let lagging = FaultyJournal::wrap(&journal);
     let (one, first) = start(&healthy, "healthy").await;
     let (quiet, second) = start(&lagging, "lagging").await;
     put(first.clone(), "before").await.unwrap();
@@ -287,7 +293,8 @@ async fn a_quiet_adapter_detects_a_stale_tail() {
 #[tokio::test]
 async fn tx_6_a_read_only_txn_is_linearizable() {
     let journal = MemoryJournal::new("silence");
-    let (healthy, lagging) = (FaultyJournal::wrap(&journal), FaultyJournal::wrap(&journal));
+    let healthy = FaultyJournal::wrap(&journal);
+    let lagging = FaultyJournal::wrap(&journal);
     let (_one, first) = start(&healthy, "healthy").await;
     let (other, second) = start(&lagging, "lagging").await;
     lagging.pause_tails(true);
@@ -318,7 +325,8 @@ fn within<T>(timeout: Duration, message: T) -> Request<T> {
 async fn timeouts_and_cancellations_have_different_codes() {
     let faulty = FaultyJournal::wrap(&MemoryJournal::new("silence"));
     let (adapter, channel) = start(&faulty, "one").await;
-    let (mut kv, mut lock) = (KvClient::new(channel.clone()), LockClient::new(channel.clone()));
+    let mut kv = KvClient::new(channel.clone());
+    let mut lock = LockClient::new(channel.clone());
     put(channel, "before").await.unwrap();
     faulty.hold(true);
     let asked = PutRequest { key: bytes("k"), ..Default::default() };
@@ -357,7 +365,8 @@ async fn an_adapter_stops_if_its_journal_lost_entries() {
 #[tokio::test]
 async fn only_a_stuck_adapter_fails_its_liveness_check() {
     let journal = MemoryJournal::new("silence");
-    let (stuck, cut) = (FaultyJournal::wrap(&journal), FaultyJournal::wrap(&journal));
+    let stuck = FaultyJournal::wrap(&journal);
+    let cut = FaultyJournal::wrap(&journal);
     let (one, _) = start(&stuck, "stuck").await;
     let (other, _) = start(&cut, "cut").await;
     let page = async |adapter: &Adapter, path| crate::transport::ask_http1(&adapter.addresses[0], path).await;

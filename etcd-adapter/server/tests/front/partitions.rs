@@ -90,16 +90,19 @@ async fn a_hot_key_stops_at_125_percent_and_its_partition_reopens() {
 #[tokio::test]
 async fn concurrent_puts_and_kept_values_stop_at_125_percent() {
     const QUOTA: u64 = 4 << 20;
-    let (value, key) = ("v".repeat(200 << 10), |number: usize| format!("/a/{number}"));
+    let value = "v".repeat(200 << 10);
+    let key = |number: usize| format!("/a/{number}");
     let keep = |number| Request::RequestPut(PutRequest { ignore_value: true, ..put_of(&key(number), "") });
     for puts in [(0..5).map(keep).collect(), vec![Request::RequestPut(put_of("/a/0", &value))]] {
         let world = World::with(&["--max-client-memory-bytes=4GiB"]).await;
-        let (client, shared) = (connect(&world.adapter), &world.adapter.shared);
+        let client = connect(&world.adapter);
+        let shared = &world.adapter.shared;
         set_table(&world.adapter, &format!("a {QUOTA} /a/")).await;
         for number in 0..5 {
             assert_eq!(client.error_of("KV/Put", put_of(&key(number), &value)).await, "");
         }
-        let (txn, anonymous) = (txn_of(puts, vec![]), Default::default());
+        let txn = txn_of(puts, vec![]);
+        let anonymous = Default::default();
         let outcomes = join_all((0..40).map(|_| shared.txn(&anonymous, txn.clone()))).await;
         assert!(outcomes.iter().any(|outcome| outcome.as_ref().is_err_and(|status| status.message() == NO_SPACE)));
         let bytes = shared.replica.view.logical_bytes();
@@ -112,13 +115,16 @@ async fn concurrent_puts_and_kept_values_stop_at_125_percent() {
 async fn an_adapter_that_lags_does_not_take_a_partition_beyond_125_percent() {
     const QUOTA: u64 = 8 << 20;
     let journal = MemoryJournal::new("partitions");
-    let (prompt, lagging) = (FaultyJournal::wrap(&journal), FaultyJournal::wrap(&journal));
+    let prompt = FaultyJournal::wrap(&journal);
+    let lagging = FaultyJournal::wrap(&journal);
     let start = async |name, journal: &FaultyJournal| {
         let flags = ["--name", name, "--max-client-memory-bytes=4GiB"];
         Adapter::start_on(config(&flags, "http://127.0.0.1:0"), Some(Arc::new(journal.clone()))).await.unwrap()
     };
-    let (one, two) = (start("one", &prompt).await, start("two", &lagging).await);
-    let (put, anonymous) = (put_of("/a/key", &"v".repeat(200 << 10)), Default::default());
+    let one = start("one", &prompt).await;
+    let two = start("two", &lagging).await;
+    let put = put_of("/a/key", &"v".repeat(200 << 10));
+    let anonymous = Default::default();
     set_table(&one, &format!("a {QUOTA} /a/")).await;
     eventually("both have partitions", async || in_force(&two).is_some()).await.unwrap();
     lagging.pause_tails(true);
@@ -160,7 +166,8 @@ async fn a_txn_with_a_put_in_a_full_partition_is_refused_whole() {
 #[tokio::test]
 async fn essential_writes_pass_the_alarm_until_half_of_the_reserve() {
     let journal = MemoryJournal::new("partitions");
-    let (one, two) = (Replica::start(&journal, "one", &[]).await, Replica::start(&journal, "two", &[]).await);
+    let one = Replica::start(&journal, "one", &[]).await;
+    let two = Replica::start(&journal, "two", &[]).await;
     one.put(KUBERNETES_KEY, "").await.unwrap();
     eventually("both have partitions", async || in_force(&one.adapter).and(in_force(&two.adapter)).is_some())
         .await
@@ -248,7 +255,8 @@ async fn every_write_of_the_table_is_checked() {
     assert_eq!(root.error_of("Auth/RoleGrantPermission", grant).await, "");
     assert_eq!(alice.error_of("KV/DeleteRange", delete_of("/", "0")).await, "", "there is no table to protect");
 
-    let (good, bad) = (put_of(TABLE_KEY, "a 1MiB /a/"), put_of(TABLE_KEY, "a 1MiB /a/\nb much /b/"));
+    let good = put_of(TABLE_KEY, "a 1MiB /a/");
+    let bad = put_of(TABLE_KEY, "a 1MiB /a/\nb much /b/");
     let nested = Request::RequestTxn(txn_of(vec![], vec![Request::RequestPut(bad.clone())]));
     for error in [root.error_of("KV/Put", bad).await, root.error_of("KV/Txn", txn_of(vec![nested], vec![])).await] {
         assert!(error.contains("line 2: write the quota"), "{error}");
@@ -303,7 +311,8 @@ async fn with_partitions_a_huge_range_delete_is_refused() {
 #[tokio::test]
 async fn each_of_a_thousand_tenants_has_its_own_quota() {
     let journal = MemoryJournal::new("partitions");
-    let (one, two) = (Replica::start(&journal, "one", &[]).await, Replica::start(&journal, "two", &[]).await);
+    let one = Replica::start(&journal, "one", &[]).await;
+    let two = Replica::start(&journal, "two", &[]).await;
     let table: String = (0..1000).map(|n| format!("t{n} 4000 /t{n}/\n")).collect();
     set_table(&one.adapter, &table).await;
     eventually("both have partitions", async || in_force(&two.adapter).is_some()).await.unwrap();

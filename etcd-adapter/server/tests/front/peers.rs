@@ -52,9 +52,11 @@ impl Member {
     /// Opens a tunnel on a new connection. `None` if the adapter refuses it. Waits while the adapter is not ready, which
     /// it is for a moment after the machine has stalled.
     fn open<S: Read + Write>(&self, connect: impl Fn() -> Option<S>) -> Option<S> {
-        let (journal, deadline) = (self.adapter.shared.replica.journal_key, Instant::now() + PATIENCE);
+        let journal = self.adapter.shared.replica.journal_key;
+        let deadline = Instant::now() + PATIENCE;
         loop {
-            let (mut stream, mut answer) = (connect()?, [0]);
+            let mut stream = connect()?;
+            let mut answer = [0];
             stream.write_all(&[*b"etcd-fw1", journal.to_be_bytes(), [1; 8]].concat()).ok()?;
             stream.read_exact(&mut answer).ok()?;
             if answer != [Answer::NotReady as u8] {
@@ -87,7 +89,8 @@ fn with_peers(dir: &Path, trusted: &[&Certified], more: &str) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn the_peer_port_admits_only_certificates_of_members() {
-    let (journal, ca) = (MemoryJournal::new("peers"), CA.make("ca", None));
+    let journal = MemoryJournal::new("peers");
+    let ca = CA.make("ca", None);
     let urls = "--initial-advertise-peer-urls=https://10.0.0.1:2380 --initial-cluster=new=https://10.0.0.3:2380";
     let standby = Member::start(&journal, |dir| with_peers(dir, &[&ca], urls)).await;
     let admits = |host| standby.tunnel(Some(&Kind { host, ..BOTH }.make("tenant", Some(&ca)))).is_some();
@@ -104,7 +107,8 @@ async fn the_peer_port_admits_only_certificates_of_members() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_list_of_peers_replaces_the_members_hosts() {
-    let (journal, ca) = (MemoryJournal::new("peers"), CA.make("ca", None));
+    let journal = MemoryJournal::new("peers");
+    let ca = CA.make("ca", None);
     let standby = Member::start(&journal, |dir| with_peers(dir, &[&ca], "--peer-cert-allowed-cn=peer")).await;
     let admits = |name| standby.tunnel(Some(&BOTH.make(name, Some(&ca)))).is_some();
     assert!(admits("peer") && !admits("tenant"));
@@ -112,7 +116,8 @@ async fn a_list_of_peers_replaces_the_members_hosts() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn the_host_of_a_forwarded_request_without_tls_is_checked() {
-    let (journal, ca) = (MemoryJournal::new("peers"), CA.make("ca", None));
+    let journal = MemoryJournal::new("peers");
+    let ca = CA.make("ca", None);
     let more = "--peer-cert-allowed-cn=peer --host-whitelist=localhost";
     let standby = Member::start(&journal, |dir| with_peers(dir, &[&ca], more)).await;
     let status = |had_tls: bool| {

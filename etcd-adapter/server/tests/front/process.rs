@@ -123,7 +123,8 @@ fn start_as(mut command: Command) -> (Process, String) {
 async fn the_log_names_failed_logins_and_who_changed_users() {
     const WRONG_LOGINS: usize = 30;
     let dir = tempfile::tempdir().unwrap();
-    let (log, secret) = (dir.path().join("log"), dir.path().join("secret"));
+    let log = dir.path().join("log");
+    let secret = dir.path().join("secret");
     std::fs::write(&secret, "short").unwrap();
     let outputs = format!("stderr,{}", log.display());
     let tokens = format!("jwt,sign-method=HS256,priv-key={}", secret.display());
@@ -146,7 +147,8 @@ async fn the_log_names_failed_logins_and_who_changed_users() {
         log.lines().filter(|line| line.contains(message)).map(|line| serde_json::from_str(line).unwrap()).collect()
     };
     assert!(log.lines().next().unwrap().contains(journal_service::command_line::RELEASE), "{log}");
-    let (failed, changed) = (lines("a login failed"), lines("users or roles were changed"));
+    let failed = lines("a login failed");
+    let changed = lines("users or roles were changed");
     assert!((1..=1 + seconds).contains(&failed.len()), "at most one line a second: {log}");
     assert_eq!([&failed[0]["user"], &failed[0]["address"]], ["alice", "127.0.0.1"]);
     let changed = changed.last().unwrap();
@@ -176,7 +178,8 @@ async fn connections_leave_open_files_for_the_store_and_health_checks() {
     command.arg(format!("--listen-metrics-urls=unix://{}", socket.display()));
     let (_process, address) = tokio::task::spawn_blocking(|| start_as(command)).await.unwrap();
     // Idle connections to the metrics listener must neither take all file descriptors nor keep health checks out.
-    let (mut clients, mut idle) = (Vec::new(), Vec::new());
+    let mut clients = Vec::new();
+    let mut idle = Vec::new();
     for _ in 0..FILES_MAX {
         idle.push(UnixStream::connect(&socket).await.unwrap());
         #[expect(clippy::disallowed_methods, reason = "lets the adapter accept the connections one by one")]
@@ -210,7 +213,8 @@ async fn connections_leave_open_files_for_the_store_and_health_checks() {
 #[tokio::test]
 async fn srv_6_tests_of_kubernetes_may_start_it_as_their_etcd() {
     let dir = tempfile::tempdir().unwrap();
-    let (data, socket) = (dir.path().display(), dir.path().join("etcd.sock"));
+    let data = dir.path().display();
+    let socket = dir.path().join("etcd.sock");
     let program = dir.path().join("etcd");
     std::os::unix::fs::symlink(self::program(), &program).unwrap();
     let etcd = |flags: &str| {

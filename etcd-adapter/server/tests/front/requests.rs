@@ -60,7 +60,8 @@ async fn an_open_watch_keeps_no_buffer_of_its_largest_message() {
         let mut client = client.clone().ready().await.unwrap();
         let (response, mut send) = client.send_request(request.body(()).unwrap(), false).unwrap();
         send.send_data(create.clone(), false).unwrap();
-        let (mut body, mut received) = (response.await.unwrap().into_body(), 0);
+        let mut body = response.await.unwrap().into_body();
+        let mut received = 0;
         while received < MIB {
             let data = timeout(PATIENCE, body.data()).await.unwrap().unwrap().unwrap();
             body.flow_control().release_capacity(data.len()).unwrap();
@@ -130,7 +131,8 @@ async fn incomplete_messages_do_not_lock_other_clients_out() {
 
 /// Opens watch streams that send nothing, until one is refused or `most` are open.
 async fn idle_streams(client: &Client, most: usize) -> Vec<impl Sized + use<>> {
-    let (mut watch, mut open) = (WatchClient::new(client.channel.clone()), Vec::new());
+    let mut watch = WatchClient::new(client.channel.clone());
+    let mut open = Vec::new();
     while open.len() < most {
         let Ok(stream) = watch.watch(futures::stream::pending::<WatchRequest>()).await else { break };
         open.push(stream);

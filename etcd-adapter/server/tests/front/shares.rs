@@ -69,7 +69,9 @@ impl Partitioned {
     /// The bytes of all values that the entries from this position on put under the key.
     async fn appended(&self, from: Position, key: &str) -> usize {
         let end = self.journal.check_tail().await.unwrap().tail;
-        let (mut runs, mut next, mut bytes) = (self.journal.tail(from).await.unwrap(), from, 0);
+        let mut runs = self.journal.tail(from).await.unwrap();
+        let mut next = from;
+        let mut bytes = 0;
         while next < end {
             let run = runs.next().await.unwrap().unwrap();
             next = run.to;
@@ -159,7 +161,8 @@ async fn a_users_flood_does_not_hold_up_its_node_leases() {
 #[tokio::test]
 async fn canceled_and_failing_writes_count_until_they_are_applied() {
     let store = Partitioned::start().await;
-    let (shared, client) = (&store.adapter.shared, Credentials::default());
+    let shared = &store.adapter.shared;
+    let client = Credentials::default();
     for is_failing in [false, true] {
         let from = store.pause().await;
         let write = async || {

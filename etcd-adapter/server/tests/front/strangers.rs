@@ -49,7 +49,8 @@ async fn store(prefix: &str, value_bytes: usize) -> (World, [Client; 3]) {
     }
     world.put("a/1", "own").await;
     for n in 0..HIDDEN_KEYS {
-        let (key, value) = (bytes(&format!("{prefix}{n}")), vec![7; value_bytes].into());
+        let key = bytes(&format!("{prefix}{n}"));
+        let value = vec![7; value_bytes].into();
         let lease = if n == 0 { HIDDEN_LEASE } else { 0 };
         world.kv.put(PutRequest { key, value, lease, ..Default::default() }).await.unwrap();
     }
@@ -174,7 +175,8 @@ fn decode(message: &Message, mut bytes: &[u8]) -> Value {
     let mut fields = Vec::new();
     while !bytes.is_empty() {
         let (number, wire_type) = decode_key(&mut bytes).unwrap();
-        let (field, varint) = (message.field(number).unwrap(), decode_varint(&mut bytes).unwrap());
+        let field = message.field(number).unwrap();
+        let varint = decode_varint(&mut bytes).unwrap();
         let value = if wire_type == WireType::Varint {
             Value::from(varint)
         } else {
@@ -241,7 +243,8 @@ async fn call(client: &Client, method: &Method, gateway: Option<&str>, json: &Va
 
 #[tokio::test]
 async fn no_method_reveals_keys_without_permission() {
-    let ((small, of_small), (large, of_large)) = (store("b/small/", 1).await, store("b/large/", 1 << 20).await);
+    let (small, of_small) = store("b/small/", 1).await;
+    let (large, of_large) = store("b/large/", 1 << 20).await;
     let both = async |caller: usize, method: &Method, gateway: Option<&str>, request: &Value| {
         let calls = [&of_small[caller], &of_large[caller]].map(|client| call(client, method, gateway, request));
         let answers = timeout(PATIENCE, futures::future::join_all(calls)).await;

@@ -127,8 +127,8 @@ async fn the_watchers_of_a_tenant_leave_memory_for_those_of_others() {
     let mut streams = Vec::new();
     // Creates watchers on a new stream until one is refused, and returns how many it got.
     let mut fill = async |client: &Client| {
-        let (mut watching, mut count) =
-            (Watching::with_token(&client.channel, client.token.as_deref()).await.unwrap(), 0);
+        let mut watching = Watching::with_token(&client.channel, client.token.as_deref()).await.unwrap();
+        let mut count = 0;
         while !watching.create(long.clone()).await.canceled {
             count += 1;
         }
@@ -227,9 +227,11 @@ async fn wrong_logins_do_not_delay_other_addresses_or_users() {
     let world = World::with(&["--bcrypt-cost=8"]).await;
     let attacker = connect_from(&world.adapter, "127.0.0.1");
     attacker.enable_auth().await;
-    let (mut logins, ended) = (JoinSet::new(), Arc::new(AtomicUsize::new(0)));
+    let mut logins = JoinSet::new();
+    let ended = Arc::new(AtomicUsize::new(0));
     for _ in 0..count {
-        let (attacker, ended) = (attacker.clone(), ended.clone());
+        let attacker = attacker.clone();
+        let ended = ended.clone();
         logins.spawn(async move {
             assert!(attacker.log_in("root", "wrong").await.is_err());
             ended.fetch_add(1, Ordering::Relaxed);
@@ -254,7 +256,8 @@ async fn ls_1_a_user_cannot_find_out_the_id_of_anothers_lease() {
     let grant = async |client: &Client| {
         client.ask::<LeaseGrantResponse>("Lease/LeaseGrant", LeaseGrantRequest { id: 0, ttl: 600 }).await.unwrap().id
     };
-    let (own, other) = (grant(&alice).await, grant(&root).await);
+    let own = grant(&alice).await;
+    let other = grant(&root).await;
     assert!(own > 0 && other > 0 && own.abs_diff(other) > 1 << 20, "{own} and {other}");
 
     // The ids that the state machine would derive, from numbers that every user can see.

@@ -112,7 +112,8 @@ async fn a_connection_has_the_common_name_that_its_client_proved() {
     let authority = Authority::new();
     authority.issue("server", "localhost");
     authority.issue("client", "client.example");
-    let (ca, options) = (authority.path("ca.pem"), TlsOptions::default());
+    let ca = authority.path("ca.pem");
+    let options = TlsOptions::default();
     let server = FrontTls { identity: authority.identity("server"), clients: Some(Clients::of(ca.clone())), options };
     let client = Tls { ca, identity: Some(authority.identity("client")), server_name: None }
         .client_config(Role::Adapter)
@@ -163,7 +164,8 @@ impl Authority {
 
     /// Returns a list that revokes the certificates which `issue` wrote under these file names.
     fn revoke(&self, files: &[&str]) -> rcgen::CertificateRevocationList {
-        let (then, later) = (rcgen::date_time_ymd(2020, 1, 1), rcgen::date_time_ymd(2020, 2, 1));
+        let then = rcgen::date_time_ymd(2020, 1, 1);
+        let later = rcgen::date_time_ymd(2020, 2, 1);
         let revoked = |file: &&str| rcgen::RevokedCertParams {
             serial_number: file.as_bytes().to_vec().into(),
             revocation_time: then,
@@ -207,7 +209,9 @@ pub async fn secured(
     let server = tls.server_name_of("unused").map_err(|error| error.to_string())?;
     let address = address.to_owned();
     let connector = tower::service_fn(move |_| {
-        let (config, server, address) = (config.clone(), server.clone(), address.clone());
+        let config = config.clone();
+        let server = server.clone();
+        let address = address.clone();
         async move {
             let stream = tokio::net::TcpStream::connect(address).await?;
             tokio_rustls::TlsConnector::from(config).connect(server, stream).await.map(TokioIo::new)

@@ -62,7 +62,9 @@ async fn cl_6_another_member_leads_after_the_leader_stops() {
     let (two, _) = start(&journal, "two", &[]).await;
     let (three, channel) = start(&journal, "three", &[]).await;
     let id = |adapter: &Adapter| *adapter.shared.replica.member_id.get().unwrap();
-    let (first, second, last) = (id(&one), id(&two), id(&three));
+    let first = id(&one);
+    let second = id(&two);
+    let last = id(&three);
     assert_eq!(leader(&channel).await, (first, 2));
     let until_leads = async |member: u64, term: u64| {
         let leads = async || leader(&channel).await == (member, term);
@@ -91,7 +93,9 @@ async fn until(adapter: &Adapter, holds: impl Fn(&State) -> bool) {
 #[tokio::test]
 #[expect(clippy::disallowed_methods, reason = "a slow machine cannot break a lower bound")]
 async fn the_level_rises_after_the_wait() {
-    let (journal, began, wait) = (MemoryJournal::new("upkeep"), Instant::now(), Duration::from_secs(2));
+    let journal = MemoryJournal::new("upkeep");
+    let began = Instant::now();
+    let wait = Duration::from_secs(2);
     let one = start_at_level(&journal, "one", LEVEL + 1, wait).await;
     until(&one, |state| state.level() == LEVEL + 1).await;
     assert!(began.elapsed() >= wait);
@@ -99,7 +103,8 @@ async fn the_level_rises_after_the_wait() {
 
 #[tokio::test]
 async fn the_level_rises_by_command_only_if_all_members_support_it() {
-    let (journal, next) = (MemoryJournal::new("upkeep"), LEVEL + 1);
+    let journal = MemoryJournal::new("upkeep");
+    let next = LEVEL + 1;
     let one = start_at_level(&journal, "one", next, Duration::MAX).await;
     let raise = async || {
         let mut stream = TcpStream::connect(one.addresses[0].as_str()).await.unwrap();
@@ -146,7 +151,9 @@ async fn mt_10_a_snapshot_has_etcds_messages() {
     }
     let snapshot = MaintenanceClient::new(world.channel.clone()).snapshot(SnapshotRequest {}).await;
     let mut snapshot = snapshot.unwrap().into_inner();
-    let (mut file, mut lengths, mut left) = (Vec::new(), Vec::new(), None);
+    let mut file = Vec::new();
+    let mut lengths = Vec::new();
+    let mut left = None;
     while let Some(message) = snapshot.message().await.unwrap() {
         assert_eq!((message.header, message.version.as_str()), (None, "3.7.0"));
         let before = left.replace(message.remaining_bytes);

@@ -110,7 +110,8 @@ impl Client {
     /// Returns a logged-in client for each user.
     pub async fn enable_auth(&self) -> (Client, Client) {
         self.ask::<()>("Auth/RoleAdd", AuthRoleAddRequest { name: "a".into() }).await.unwrap();
-        let (key, range_end) = (bytes("a/"), bytes("a0"));
+        let key = bytes("a/");
+        let range_end = bytes("a0");
         let perm = Some(Permission { perm_type: Type::Readwrite.into(), key, range_end });
         self.ask::<()>("Auth/RoleGrantPermission", AuthRoleGrantPermissionRequest { name: "a".into(), perm })
             .await
@@ -135,7 +136,8 @@ async fn au_7_14_each_method_has_its_permission() {
     let world = World::with(&[CHEAP_BCRYPT]).await;
     let anonymous = connect(&world.adapter);
     let (root, alice) = anonymous.enable_auth().await;
-    let (name, role) = ("alice".to_owned(), "a".to_owned());
+    let name = "alice".to_owned();
+    let role = "a".to_owned();
     let own = [
         root.error_of("Auth/UserGet", AuthUserGetRequest { name: name.clone() }).await,
         alice.error_of("Auth/UserGet", AuthUserGetRequest { name }).await,
@@ -233,7 +235,8 @@ async fn au_12_a_certificates_common_name_is_the_user() {
     }
     let adapter = start_secured(&authority, &["--client-cert-auth", CHEAP_BCRYPT]).await;
     let client = async |file: &str| certified(&adapter, &authority, file).await;
-    let (root, alice) = (client("root").await, client("alice").await);
+    let root = client("root").await;
+    let alice = client("alice").await;
     let (_, with_token) = root.enable_auth().await;
     assert_eq!([root.put("b").await, alice.put("a/1").await, alice.put("b").await], ["", "", DENIED]);
     assert_eq!(client("nobody").await.get("a/1").await, DENIED);
@@ -252,8 +255,8 @@ async fn a_tenant_of_kamaji_gets_keys_of_its_own() {
         authority.issue(file, file);
     }
     let adapter = start_secured(&authority, &["--client-cert-auth", CHEAP_BCRYPT]).await;
-    let (root, tenant) =
-        (certified(&adapter, &authority, "root").await, certified(&adapter, &authority, "tenant").await);
+    let root = certified(&adapter, &authority, "root").await;
+    let tenant = certified(&adapter, &authority, "tenant").await;
     root.add_user("root", "root").await;
     root.ask::<()>("Auth/AuthEnable", AuthEnableRequest {}).await.unwrap();
 
@@ -357,7 +360,8 @@ async fn au_9_a_token_from_a_clock_that_was_ahead_is_refused() {
 async fn au_10_a_signed_token_is_checked_by_all_with_the_same_key() {
     let dir = tempfile::tempdir().unwrap();
     let key = rcgen::KeyPair::generate().unwrap();
-    let (private, public) = (dir.path().join("private"), dir.path().join("public"));
+    let private = dir.path().join("private");
+    let public = dir.path().join("public");
     std::fs::write(&private, key.serialize_pem()).unwrap();
     std::fs::write(&public, key.public_key_pem()).unwrap();
     let journal = MemoryJournal::new("users");
@@ -389,7 +393,8 @@ async fn au_10_a_new_password_ends_roots_signed_tokens() {
     let anonymous = connect(&world.adapter);
     let (thief, _) = anonymous.enable_auth().await;
     let set = async |client: &Client, password: &str| {
-        let (name, password) = ("root".into(), password.into());
+        let name = "root".into();
+        let password = password.into();
         let request = AuthUserChangePasswordRequest { name, password, ..Default::default() };
         client.error_of("Auth/UserChangePassword", request).await
     };
@@ -408,7 +413,8 @@ fn au_10_a_public_key_may_be_a_certificate_or_pkcs_1() {
     let pkcs_1 = STANDARD.encode(key.public_key_raw());
     let pkcs_1 = format!("-----BEGIN RSA PUBLIC KEY-----\n{pkcs_1}\n-----END RSA PUBLIC KEY-----\n");
     let dir = tempfile::tempdir().unwrap();
-    let (private, public) = (dir.path().join("private"), dir.path().join("public"));
+    let private = dir.path().join("private");
+    let public = dir.path().join("public");
     std::fs::write(&private, pem).unwrap();
     let flag = format!("jwt,sign-method=RS256,priv-key={},pub-key={}", private.display(), public.display());
     let other = rcgen::generate_simple_self_signed(Vec::<String>::new()).unwrap().cert.pem();

@@ -261,7 +261,8 @@ async fn w_13_fragments_of_a_revision_are_contiguous() {
     world.kv.delete_range(request).await.unwrap();
     world.put("big/1", "after").await;
     watching.ask(from("elsewhere", 0)).await;
-    let (mut deleted, mut created) = ([0, 0], false);
+    let mut deleted = [0, 0];
+    let mut created = false;
     let mut unfinished = None;
     while deleted != [KEYS, KEYS / 2] || !created {
         let response = watching.next().await;
@@ -467,7 +468,8 @@ async fn w_14_only_a_waiting_list_triggers_progress_at_once() {
 async fn one_stream_cannot_fill_the_memory_with_watchers() {
     let config = Config { memory_bytes: 32 << 20, ..config(&[], "http://127.0.0.1:0") };
     let world = World::of(config).await;
-    let (mut greedy, mut other) = (world.watch().await, world.watch().await);
+    let mut greedy = world.watch().await;
+    let mut other = world.watch().await;
     let long = "x".repeat(200 << 10);
     let mut created = 0;
     let refused = loop {

@@ -43,7 +43,8 @@ impl EntryBody {
     }
 
     fn alone(command: Command) -> EntryBody {
-        let (commands, callers) = (vec![command], Vec::new());
+        let commands = vec![command];
+        let callers = Vec::new();
         EntryBody { producer: Position::NONE, seq: 0, level: 1, status_report: None, commands, callers }
     }
 

@@ -169,7 +169,8 @@ impl Writes {
         for op in ops {
             if let Op::Txn(txn) = op {
                 // Only one of the two branches runs, so both may put the same key.
-                let (then, other) = (Writes::of(&txn.success)?, Writes::of(&txn.failure)?);
+                let then = Writes::of(&txn.success)?;
+                let other = Writes::of(&txn.failure)?;
                 all.put_all(union(then.puts, other.puts))?;
                 all.deletes.add_all(then.deletes);
                 all.deletes.add_all(other.deletes);
@@ -222,7 +223,8 @@ impl Ranges {
             // `from`, all earlier ones do too.
             let last = self.0.range::<Bytes, _>(..=&end).next_back();
             let Some((first, last_end)) = last.filter(|(_, last_end)| **last_end >= from) else { break };
-            let (first, last_end) = (first.clone(), last_end.clone());
+            let first = first.clone();
+            let last_end = last_end.clone();
             self.0.remove(&first);
             from = from.min(first);
             end = end.max(last_end);
@@ -256,7 +258,8 @@ mod tests {
     }
 
     fn delete(key: &'static str, end: &'static str) -> Op {
-        let (key, range_end) = (Bytes::from_static(key.as_bytes()), Bytes::from_static(end.as_bytes()));
+        let key = Bytes::from_static(key.as_bytes());
+        let range_end = Bytes::from_static(end.as_bytes());
         Op::DeleteRange(DeleteRange { key, range_end, prev_kv: false })
     }
 
@@ -301,7 +304,8 @@ mod tests {
     /// Reference implementation that compares each put with each delete. Returns the puts and the deletes of a branch,
     /// or `None` if they overlap.
     fn one_by_one(ops: &[Op]) -> Option<(BTreeSet<Bytes>, Vec<DeleteRange>)> {
-        let (mut puts, mut deletes) = (BTreeSet::new(), Vec::<DeleteRange>::new());
+        let mut puts = BTreeSet::new();
+        let mut deletes = Vec::<DeleteRange>::new();
         let is_deleted = |deletes: &[DeleteRange], key: &Bytes| {
             deletes.iter().any(|delete| {
                 if delete.range_end.is_empty() {
@@ -318,7 +322,8 @@ mod tests {
         }
         for op in ops {
             let Op::Txn(txn) = op else { continue };
-            let (then, other) = (one_by_one(&txn.success)?, one_by_one(&txn.failure)?);
+            let then = one_by_one(&txn.success)?;
+            let other = one_by_one(&txn.failure)?;
             for key in then.0.union(&other.0) {
                 if is_deleted(&deletes, key) || !puts.insert(key.clone()) {
                     return None;

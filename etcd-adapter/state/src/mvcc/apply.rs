@@ -146,7 +146,8 @@ impl<'a> Application<'a> {
             revision: 0,
             hash: 0,
         };
-        let (stage, changes) = (Stage::Undecided, Vec::new());
+        let stage = Stage::Undecided;
+        let changes = Vec::new();
         Application { body, applied, begun: false, next: 0, stage, changes, made: 0, ended: Vec::new() }
     }
 
@@ -197,7 +198,8 @@ impl<'a> Application<'a> {
     /// Decides the current command.
     pub fn decide(&mut self, state: &State, values: &dyn Values) -> Result<(), ValueLost> {
         let place = Place { position: self.applied.position, index: self.next, producer: self.body.producer };
-        let (command, earlier) = (&self.body.commands[self.next], &self.applied.changes);
+        let command = &self.body.commands[self.next];
+        let earlier = &self.applied.changes;
         let caller = self.body.caller(self.next);
         let decided = catch_unwind(AssertUnwindSafe(|| decide(state, place, caller, command, values, earlier)));
         self.stage = Stage::Decided(match decided {
@@ -216,7 +218,8 @@ impl<'a> Application<'a> {
     /// Applies an effect, except for its key changes. This function only stages the key changes, and
     /// [`Application::change`] applies them.
     fn commit(&mut self, state: &mut State, effect: Effect) {
-        let (position, applied) = (self.applied.position, &mut self.applied);
+        let position = self.applied.position;
+        let applied = &mut self.applied;
         match effect {
             Effect::Nothing => {}
             Effect::Write(changes) => self.changes = changes,
@@ -269,7 +272,8 @@ impl<'a> Application<'a> {
         }
         let now = &self.changes[self.made..upto];
         for row in now {
-            let (key, version) = (&row.key, Version::of(row));
+            let key = &row.key;
+            let version = Version::of(row);
             let old = state.index.insert(key, version);
             let hash = hash::of_version(key, &version);
             let sums = &mut state.sums;

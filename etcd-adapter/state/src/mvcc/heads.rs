@@ -40,7 +40,8 @@ impl Heads {
             }
         }
         let target = head(key, self.skip);
-        let (mut low, mut high) = (self.heads.partition_point(|head| *head < target), len);
+        let mut low = self.heads.partition_point(|head| *head < target);
+        let mut high = len;
         if low == len || self.heads[low] != target {
             return Err(low);
         }

@@ -31,7 +31,8 @@ struct Versions {
 
 impl Count for Versions {
     fn live(&self) -> Live {
-        let (versions, logical_bytes) = (1 + self.older.len() as u64, self.logical_bytes);
+        let versions = 1 + self.older.len() as u64;
+        let logical_bytes = self.logical_bytes;
         if self.is_live() {
             Live { keys: 1, bytes: self.latest.size.into(), versions, logical_bytes }
         } else {
@@ -110,7 +111,8 @@ struct Group {
 
 impl Group {
     fn of(delta: Delta) -> Group {
-        let (least, greatest) = (delta.key.clone(), delta.key.clone());
+        let least = delta.key.clone();
+        let greatest = delta.key.clone();
         let mut group = Group { deltas: Vec::new(), least, greatest, growth: 0, key_bytes: 0 };
         group.add(delta);
         group

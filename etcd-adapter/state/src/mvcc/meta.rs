@@ -313,7 +313,8 @@ impl Restore {
 }
 
 fn lease(mut reader: FieldReader, tenants: &mut TenantLeases) -> Result<Lease, Malformed> {
-    let (ttl, renewed_at) = (reader.int()?, Position(reader.uint()?));
+    let ttl = reader.int()?;
+    let renewed_at = Position(reader.uint()?);
     let tenant = if reader.left() > 0 { Some(tenants.add(&reader.text()?)) } else { None };
     reader.end()?;
     Ok(Lease { ttl, renewed_at, keys: Default::default(), tenant })

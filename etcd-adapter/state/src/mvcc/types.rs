@@ -106,7 +106,10 @@ impl fmt::Debug for Row {
         if self.is_tombstone() {
             return write!(f, "{} {key} deleted", self.at);
         }
-        let (create, version, lease, size) = (self.create, self.version, self.lease, self.value.len());
+        let create = self.create;
+        let version = self.version;
+        let lease = self.lease;
+        let size = self.value.len();
         write!(f, "{} {key} v{version} of {create}, lease {lease:x}, {size} bytes", self.at)
     }
 }

@@ -83,7 +83,8 @@ impl UsageScan {
 
     /// Visits at most `keys_max` further keys. Returns whether the walk has ended; it must not be stepped again then.
     pub fn step(&mut self, index: &Index, keys_max: usize) -> bool {
-        let (mut left, mut next) = (keys_max, None);
+        let mut left = keys_max;
+        let mut next = None;
         index.usage(&self.next.clone(), self.sampled.clone(), &mut |key, latest, live, changes| {
             if !key.starts_with(&self.prefix) {
                 return false;

@@ -47,7 +47,8 @@ pub fn corpus() -> Vec<Vec<u8>> {
 
 /// A protobuf field that holds these parts.
 fn field(number: usize, parts: &[Vec<u8>]) -> Vec<u8> {
-    let (body, mut bytes) = (parts.concat(), Vec::new());
+    let body = parts.concat();
+    let mut bytes = Vec::new();
     for mut value in [number << 3 | 2, body.len()] {
         while value >= 0x80 {
             bytes.push(value as u8 | 0x80);

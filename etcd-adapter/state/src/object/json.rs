@@ -10,7 +10,8 @@ pub(super) fn read(bytes: &[u8]) -> Option<Object> {
     }
     // The parser limits the depth of nesting. Indexing gives `null` for anything that is missing.
     let json: Json = serde_json::from_slice(bytes).ok()?;
-    let (meta, spec) = (&json["metadata"], &json["spec"]);
+    let meta = &json["metadata"];
+    let spec = &json["spec"];
     let owner = |it: &Json| Owner {
         kind: text(&it["kind"]),
         name: text(&it["name"]),

@@ -15,7 +15,8 @@ struct Message<'a>(&'a [u8]);
 /// Reads a `runtime.Unknown`, the envelope that holds an object and its type.
 pub(super) fn read(envelope: &[u8]) -> Option<Object> {
     let envelope = Message::new(envelope)?;
-    let (type_meta, body) = (envelope.message(1)?, Message::new(envelope.bytes(2).last()?)?);
+    let type_meta = envelope.message(1)?;
+    let body = Message::new(envelope.bytes(2).last()?)?;
     let meta = body.message(1)?;
     let owner = |it: Message<'_>| {
         Some(Owner { kind: it.text(1)?, name: it.text(3)?, uid: it.text(4)?, is_controller: it.number(6) != 0 })

@@ -301,7 +301,8 @@ mod tests {
         let dir = root.path().join("a/b/c");
         RealFs.create_dir(&dir).unwrap();
         RealFs.create_dir(&dir).unwrap();
-        let (one, two) = (dir.join("one"), dir.join("two"));
+        let one = dir.join("one");
+        let two = dir.join("two");
         RealFs.create(&one).unwrap();
         assert_eq!(RealFs.create(&one).unwrap_err().kind(), ErrorKind::AlreadyExists);
         RealFs.rename(&one, &two).unwrap();

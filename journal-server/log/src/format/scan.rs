@@ -85,7 +85,8 @@ impl Window {
     /// Reads a piece block by block. Returns the offsets of unreadable blocks, which are zeros in the piece.
     fn read_blocks(&self, piece: &mut [u8], offset: u64) -> Vec<u64> {
         let end = offset + piece.len() as u64;
-        let (mut at, mut unreadable) = (offset, Vec::new());
+        let mut at = offset;
+        let mut unreadable = Vec::new();
         while at < end {
             let block = at / BLOCK * BLOCK;
             let next = (block + BLOCK).min(end);
@@ -252,7 +253,8 @@ pub(crate) fn next_header(
 /// The offset after the last non-zero byte at or after `from`, or `from` if there is no such byte.
 pub(crate) fn dirty_end(window: &mut Window, from: u64) -> io::Result<u64> {
     const STEP: u64 = 64 << 10;
-    let (mut at, mut end) = (from, from);
+    let mut at = from;
+    let mut end = from;
     while at < window.end() {
         let piece = window.get(at, STEP)?;
         if !is_zero(&piece)

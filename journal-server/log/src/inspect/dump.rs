@@ -59,7 +59,8 @@ pub fn dump(
     let file = fs.open(path).map_err(reading)?;
     let file_bytes = file.len().map_err(reading)?;
     let Ok(header) = read_header(&file, file_bytes) else { return Ok(None) };
-    let (ids, number) = (header.ids, header.number);
+    let ids = header.ids;
+    let number = header.number;
     let written = opening(Opening {
         ids,
         number,
@@ -69,7 +70,8 @@ pub fn dump(
     });
     written.map_err(writing)?;
     let mut window = Window::new(file, file_bytes, 1 << 20);
-    let (mut at, mut incarnation) = (DATA_START, 0);
+    let mut at = DATA_START;
+    let mut incarnation = 0;
     while at < file_bytes {
         let found = match read_frame(&mut window, &ids, number, at, incarnation).map_err(reading)? {
             FrameRead::Entries(frame) => {

@@ -49,7 +49,8 @@ impl<'a> SegmentScan<'a> {
     /// wants. An unreadable frame is skipped if it is known to hold no entry at or after `position`.
     fn next(&mut self, position: u64) -> Result<Option<EntriesFrame>, Stop> {
         while self.offset < self.segment.end {
-            let (ids, number) = (&self.shared.ids, self.segment.number);
+            let ids = &self.shared.ids;
+            let number = self.segment.number;
             let reading = |error| reading(&self.segment, error);
             match read_frame(&mut self.window, ids, number, self.offset, 0).map_err(reading)? {
                 FrameRead::Entries(frame) => {

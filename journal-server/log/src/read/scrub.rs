@@ -90,7 +90,8 @@ impl Scrubber {
     /// `None` means damage.
     fn good_frame_end(&self, segment: &Segment, window: &mut Window, offset: u64) -> Result<Option<u64>, Error> {
         let shared = &self.shared;
-        let (ids, number) = (&shared.ids, segment.number);
+        let ids = &shared.ids;
+        let number = segment.number;
         let reading = |source| Error::Io { what: format!("reading {}", segment.path.display()), source };
         Ok(match read_frame(window, ids, number, offset, 0).map_err(reading)? {
             FrameRead::Entries(frame) => frame.bad_bodies().is_empty().then_some(frame.header.end()),

@@ -142,7 +142,8 @@ fn begun(fs: &dyn Fs, dir: &Path, ids: &Ids, files: Vec<(u64, PathBuf)>) -> Resu
     let last_begun = opened.iter().rposition(|(_, _, file, bytes)| read_header(file, *bytes).is_ok());
     let maybe_unsynced = last_begun.unwrap_or(0).saturating_sub(1);
     let mut begun: Vec<BegunSegment> = Vec::new();
-    let (mut unused, mut is_bad) = (None, false);
+    let mut unused = None;
+    let mut is_bad = false;
     for (i, (number, path, file, file_bytes)) in opened.into_iter().enumerate() {
         let io = |what: &str| Error::io(format!("{what} {}", path.display()));
         let invalid = |why: String| Error::Invalid { path: path.clone(), why };

@@ -59,8 +59,10 @@ impl Damaged {
     pub(crate) fn new(location: LogLocation, mut replay: Replay, unused: Option<(u64, Preallocated)>) -> Damaged {
         let lookup = Box::new(|position| Err(Error::Refused { why: format!("the log below {position} is damaged") }));
         let registers = &replay.registers;
-        let (vote, committed) = (registers.vote, registers.committed);
-        let (purged, last) = (registers.outline.purged(), registers.outline.last());
+        let vote = registers.vote;
+        let committed = registers.committed;
+        let purged = registers.outline.purged();
+        let last = registers.outline.last();
         let open_holes = std::mem::take(&mut replay.open_holes);
         let holes: Vec<Hole> = open_holes.iter().map(|open_hole| open_hole.hole.clone()).collect();
         for hole in &holes {
@@ -165,7 +167,8 @@ impl Damaged {
     /// `max_bytes`, but the first one is returned whatever its size. A hole counts as readable once peers have supplied
     /// all its entries.
     pub fn read(&self, from: u64, to: u64, max_bytes: usize) -> (Vec<LogEntry>, Vec<u64>) {
-        let (mut entries, mut bad) = (Vec::new(), Vec::new());
+        let mut entries = Vec::new();
+        let mut bad = Vec::new();
         let mut at = from.max(next_position(self.purged));
         let end = to.min(next_position(self.last));
         let mut bytes = 0;
@@ -374,7 +377,8 @@ impl Damaged {
         if from < next_position(self.purged) {
             return refused("the hole lies below the purge mark");
         }
-        let (before, chain) = (lowest.before, lowest.chain_before);
+        let before = lowest.before;
+        let chain = lowest.chain_before;
         let Some(chain) = chain.filter(|_| from == 0 || before.is_some()) else {
             return refused("the entry before the hole is not known: this node must be replaced");
         };

@@ -172,7 +172,8 @@ fn needed_part(shared: &Shared, segment: &Segment, mut open_hole: OpenHole) -> O
     // entries that replaced them. Those entries were written later, so drop the positions that the index locates after
     // the damaged bytes.
     let index = shared.index.read();
-    let (first, end) = (open_hole.hole.first, open_hole.hole.end);
+    let first = open_hole.hole.first;
+    let end = open_hole.hole.end;
     let here =
         index.find(first).is_some_and(|stretch| stretch.segment.number == segment.number && stretch.offset < end);
     if !here {
@@ -272,7 +273,8 @@ fn repair(shared: &Shared, number: u64, open_holes: &[&OpenHole]) -> Result<(), 
 /// The positions of the current log that the index locates in this segment.
 fn positions_in(shared: &Shared, number: u64) -> Range<u64> {
     let outline = shared.state.lock().outline.clone();
-    let (first, end) = (next_position(outline.purged()), next_position(outline.last()));
+    let first = next_position(outline.purged());
+    let end = next_position(outline.last());
     let index = shared.index.read();
     let begin_of = |number| index.spots_from(0).find(|spot| spot.segment >= number).map_or(end, |it| it.place.position);
     begin_of(number).max(first)..begin_of(number + 1).min(end)

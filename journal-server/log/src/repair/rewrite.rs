@@ -112,7 +112,8 @@ fn write(
 
     // Read from the device and not from the page cache.
     file.drop_cache().map_err(writing())?;
-    let (number, offset) = (old.number, copy.layout.active.offset);
+    let number = old.number;
+    let offset = copy.layout.active.offset;
     let next = match end {
         End::Followed(next) => Some(next),
         End::Last { .. } => None,
@@ -160,7 +161,8 @@ impl<'a> SegmentCopy<'a> {
         // limit of the segment, so that the layout never begins another one.
         let frame_bytes = context.options.frame_bytes.max(FRAME_BYTES_MIN);
         let options = Options { segment_bytes: u64::MAX, frame_bytes, ..context.options.clone() };
-        let (active, registers) = (Active::new(number, file, 0), Registers::default());
+        let active = Active::new(number, file, 0);
+        let registers = Registers::default();
         let mut layout =
             FrameLayout::new(*context.ids, 0, &options, registers, active, context.preallocator.clone(), lookup);
         layout.is_synced_before_use = true;
@@ -178,13 +180,16 @@ impl<'a> SegmentCopy<'a> {
     fn frames(&mut self, old: &Segment, end: &End, open_holes: &[&OpenHole]) -> Result<bool, Error> {
         let reading = || |error| Error::Refused { why: format!("reading {}: {error}", old.path.display()) };
         let writing = || Error::io(format!("rewriting {}", old.path.display()));
-        let (ids, number) = (self.context.ids, old.number);
+        let ids = self.context.ids;
+        let number = old.number;
         let upto = match end {
             End::Followed(next) => next.previous_end.min(old.file_bytes),
             End::Last { .. } => old.end,
         };
         let mut window = Window::new(old.file.clone(), upto, 1 << 20);
-        let (mut at, mut incarnation, mut filled_at) = (DATA_START, 0, None);
+        let mut at = DATA_START;
+        let mut incarnation = 0;
+        let mut filled_at = None;
         while at < upto {
             let (lost, with_bad_bodies): (Vec<&OpenHole>, Vec<&OpenHole>) = open_holes
                 .iter()
@@ -250,7 +255,9 @@ impl<'a> SegmentCopy<'a> {
     /// Writes the entries offered for a hole. If the lost frames included a truncation, writes that truncation first.
     fn fill(&mut self, open_hole: &OpenHole) -> std::io::Result<()> {
         let Some((start, header_state)) = &open_hole.lost else { return Ok(()) };
-        let (layout, ops, hole) = (&mut self.layout, &mut self.ops, &open_hole.hole);
+        let layout = &mut self.layout;
+        let ops = &mut self.ops;
+        let hole = &open_hole.hole;
         let chain = hole.chain_before.ok_or_else(|| std::io::Error::other("the chain below a hole is not known"))?;
         if hole.first < next_position(start.last) {
             let cut =
@@ -272,7 +279,8 @@ impl<'a> SegmentCopy<'a> {
     /// may have been in a frame that was not copied, and no later frame would repeat it. A log without a vote gets a
     /// Mark instead, which proves the sync of the frame before it.
     fn end(&mut self, end: &End, is_sealed: bool) -> std::io::Result<()> {
-        let (layout, ops) = (&mut self.layout, &mut self.ops);
+        let layout = &mut self.layout;
+        let ops = &mut self.ops;
         let (last, chain, header_state) = match end {
             End::Followed(next) => {
                 let header_state = HeaderState {

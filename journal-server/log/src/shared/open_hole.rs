@@ -46,8 +46,10 @@ impl OpenHole {
     /// last, so it may include good entries.
     pub(crate) fn bodies(frame: &EntriesFrame, bad: &[u64]) -> Self {
         let header = &frame.header;
-        let (term, begin) = (header.first().term, header.first().position);
-        let (first, last) = (bad[0], bad[bad.len() - 1]);
+        let term = header.first().term;
+        let begin = header.first().position;
+        let first = bad[0];
+        let last = bad[bad.len() - 1];
         let chain_upto = |position: u64| chain_after(header, &frame.records[..(position + 1 - begin) as usize]);
         let before = if first == begin { header.last } else { Some(LogId::new(term, first - 1)) };
         let hole = Hole {

@@ -186,7 +186,8 @@ mod tests {
     fn write_batches_do_not_hasten_the_retry_on_a_full_disk() {
         const SEGMENT_BYTES: u64 = 1 << 20;
         const ENTRY_BYTES: usize = 100_000;
-        let (disk, ids) = (FaultDisk::new(1), Ids { cluster: 1, node: 1, group: 1 });
+        let disk = FaultDisk::new(1);
+        let ids = Ids { cluster: 1, node: 1, group: 1 };
         let options = Options { segment_bytes: SEGMENT_BYTES, ..Options::default() };
         let opened = crate::open(disk.mount(), Path::new("/1"), ids, options);
         let Ok(Opened::Ready { log, mut writer, mut keeper, .. }) = opened else {

@@ -224,7 +224,8 @@ impl Writer {
         let purge_moved = {
             let mut state = self.shared.state.lock();
             state.settle_durable(last);
-            let (first, before) = (next_position(purged), next_position(state.purged_durable));
+            let first = next_position(purged);
+            let before = next_position(state.purged_durable);
             assert!(first >= before, "the log's first position must not go back: {first} after {before}");
             let moved = state.purged_durable != purged;
             state.purged_durable = purged;

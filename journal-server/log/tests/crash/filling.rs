@@ -78,7 +78,8 @@ fn must_be(log: &Log, original: &LogState) {
 
 #[test]
 fn an_interrupted_repair_at_startup_is_atomic() {
-    let (mut waited, mut repaired_already) = (0, 0);
+    let mut waited = 0;
+    let mut repaired_already = 0;
     for (machine, mut rng) in damaged_logs(40) {
         let original = machine.oracle.requested.clone();
         let fill = |mut damaged: Damaged| {
@@ -140,7 +141,9 @@ fn a_full_disk_delays_the_repair_of_a_running_log() {
 /// Wherever the repair of a log in use is interrupted, the log is either complete or has the same holes as before.
 #[test]
 fn an_interrupted_repair_is_atomic() {
-    let (mut logs_with_holes, mut before, mut after) = (0, 0, 0);
+    let mut logs_with_holes = 0;
+    let mut before = 0;
+    let mut after = 0;
     for seed in 0.. {
         let mut rng = SmallRng::seed_from_u64(seed);
         let machine = random_log(&mut rng).unwrap();
@@ -196,7 +199,8 @@ fn a_repair_on_a_full_disk_differs_from_one_on_a_bad_disk() {
 
 #[test]
 fn an_interrupted_cut_keeps_all_entries_below_it() {
-    let (mut before, mut after) = (0, 0);
+    let mut before = 0;
+    let mut after = 0;
     for (machine, mut rng) in damaged_logs(40) {
         let waiting = damaged(&machine.fork());
         let first = waiting.holes().iter().map(|hole| hole.first).min().unwrap();

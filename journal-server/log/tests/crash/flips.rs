@@ -56,7 +56,8 @@ fn a_flipped_bit_is_never_served() {
 /// recovery reads a repaired segment that is still damaged.
 #[test]
 fn two_flips_in_one_segment_lose_nothing_silently() {
-    let (mut outcomes, mut refused) = (Outcomes::default(), 0);
+    let mut outcomes = Outcomes::default();
+    let mut refused = 0;
     for seed in 0..super::number("FLIP_CASES").unwrap_or(400) {
         let mut rng = SmallRng::seed_from_u64(seed);
         let mut machine = random_log(&mut rng).unwrap_or_else(|why| panic!("{why}\nseed {seed}"));
@@ -91,7 +92,8 @@ fn two_flips_in_one_segment_lose_nothing_silently() {
 
 #[test]
 fn an_unreadable_sector_loses_no_synced_entry_silently() {
-    let (mut outcomes, mut refused) = (Outcomes::default(), 0);
+    let mut outcomes = Outcomes::default();
+    let mut refused = 0;
     for seed in 0..150 {
         let mut rng = SmallRng::seed_from_u64(seed);
         let machine = random_log(&mut rng).unwrap_or_else(|why| panic!("{why}\nseed {seed}"));
@@ -154,7 +156,8 @@ pub fn random_log(rng: &mut SmallRng) -> Result<Machine, String> {
 fn flip_some(seed: u64, outcomes: &mut Outcomes) -> Result<(), String> {
     let mut rng = SmallRng::seed_from_u64(seed);
     let mut machine = random_log(&mut rng)?;
-    let (proven, before) = (machine.proven, machine.before_last.take());
+    let proven = machine.proven;
+    let before = machine.before_last.take();
     for _ in 0..20 {
         let flipped = machine.fork();
         let (path, offset) = some_byte(&flipped.disk, &mut rng);

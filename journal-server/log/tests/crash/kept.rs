@@ -42,7 +42,9 @@ fn version(at: LogId) -> Version {
 /// Together they have every kind of frame.
 fn written() -> Machine {
     let mut machine = Machine::new(&mut SmallRng::seed_from_u64(1), without_bug);
-    let (segment_bytes, frame_bytes, index_step_bytes) = (32 << 10, 4096, 1024);
+    let segment_bytes = 32 << 10;
+    let frame_bytes = 4096;
+    let index_step_bytes = 1024;
     machine.options = Options { segment_bytes, ring_bytes: 0, frame_bytes, index_step_bytes, ..Options::default() };
     machine.open().expect("an empty disk opens");
 

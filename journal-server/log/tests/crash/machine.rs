@@ -139,7 +139,8 @@ impl Machine {
                 checked.map_err(OpenError::Bug)?;
                 let state = &self.oracle.requested;
                 let term = state.last().map_or(1, |id| id.term);
-                let (committed, applied) = (log.recovered_commit(), log.recovered_applied());
+                let committed = log.recovered_commit();
+                let applied = log.recovered_applied();
                 let floor = state.purged;
                 self.running = Some(Running {
                     term: term.max(state.vote.map_or(0, |vote| vote.term)),
@@ -200,7 +201,8 @@ impl Machine {
     /// Makes one random request.
     pub fn random_request(&mut self, rng: &mut SmallRng) {
         let requested = &self.oracle.requested;
-        let (last, purged) = (requested.last(), requested.purged);
+        let last = requested.last();
+        let purged = requested.purged;
         let Running { committed, applied, term, .. } = *self.running();
         let request = match rng.random_range(0..100) {
             0..50 => self.some_entries(rng),

@@ -112,7 +112,8 @@ impl fmt::Debug for LogState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut runs: Vec<String> = Vec::new();
         for run in self.entries.chunk_by(|a, b| a.id.term == b.id.term) {
-            let (first, last) = (run[0].id, run[run.len() - 1].id);
+            let first = run[0].id;
+            let last = run[run.len() - 1].id;
             runs.push(format!("{}..={}@{}", first.position, last.position, first.term));
         }
         let versions: Vec<String> = self.versions.iter().map(|it| it.at.to_string()).collect();
@@ -284,7 +285,8 @@ pub fn check(right: bool, why: impl FnOnce() -> String) -> Result<(), String> {
 
 /// Reads the whole log in every way that the API offers, and requires that the answers agree.
 pub fn read_state(log: &Log) -> Result<LogState, String> {
-    let (purged, last) = (log.purged(), log.last());
+    let purged = log.purged();
+    let last = log.last();
     let first = purged.map_or(0, |mark| mark.position + 1);
     let end = last.map_or(0, |id| id.position + 1);
     let mut entries: Vec<LogEntry> = Vec::new();

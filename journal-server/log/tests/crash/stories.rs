@@ -272,7 +272,8 @@ fn a_purge_through_a_lost_header_uses_the_peers_chain() {
         machine.write_queued().unwrap();
     }
     let log = machine.running().log.clone();
-    let (last, cut) = (log.last().unwrap().position, LogId::new(1, 4));
+    let last = log.last().unwrap().position;
+    let cut = LogId::new(1, 4);
     let chain = log.chain_at_blocking(cut.position).unwrap();
     let (path, bytes) = segments(&machine).swap_remove(0);
     assert!(machine.disk.flip(&path, frame_of(&machine, &bytes, 4) + 50, 1));

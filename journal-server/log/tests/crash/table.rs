@@ -153,7 +153,8 @@ impl Case {
 
 /// Requires that the metric counts the event exactly once.
 fn must_count(recorder: &PrometheusRecorder, metric: &str) {
-    let (page, line) = (recorder.handle().render(), format!("{metric}{{journal=\"{}\"}} 1\n", IDS.group));
+    let page = recorder.handle().render();
+    let line = format!("{metric}{{journal=\"{}\"}} 1\n", IDS.group);
     assert!(page.contains(&line), "{line} is not in:\n{page}");
 }
 
@@ -253,7 +254,8 @@ fn read_errors_during_a_repair_do_no_lasting_damage() {
         case.append(2);
         case.power_cut();
         case.flip(&place);
-        let (mut damaged, original) = (case.damaged(), &case.machine.oracle.requested.entries);
+        let mut damaged = case.damaged();
+        let original = &case.machine.oracle.requested.entries;
         case.machine.disk.fail(Fault { op: Op::Read, skip, times, errno: libc::EIO });
         let _ = damaged.fill(original);
         case.machine.disk.heal();
@@ -297,7 +299,8 @@ fn entries_from_peers_are_readable_before_the_rewrite() {
     case.append(1);
     case.power_cut();
     places.iter().for_each(|place| case.flip(place));
-    let (mut damaged, original) = (case.damaged(), &case.machine.oracle.requested.entries);
+    let mut damaged = case.damaged();
+    let original = &case.machine.oracle.requested.entries;
     assert_eq!(damaged.read(0, 5, 1 << 20).1, [1, 3]);
     assert!(!damaged.fill(&original[1..2]).unwrap(), "a hole is left");
     let (entries, unreadable) = damaged.read(0, 5, 1 << 20);
@@ -556,7 +559,8 @@ fn cut_frames_never_reappear() {
     case.power_cut();
     case.flip(&place);
     case.must_be_cut_to(Some(0));
-    let (_, bytes) = (case.power_cut(), case.machine.disk.durable_bytes(&place.0).unwrap());
+    let _ = case.power_cut();
+    let bytes = case.machine.disk.durable_bytes(&place.0).unwrap();
     // The opening that made the cut has written a State frame at the cut, followed by zeros. So no Entries frame (kind
     // 2, in byte 28 of the header) may be left from there on.
     let leftovers = (place.1 as usize..bytes.len() - 8).step_by(8).filter(|at| bytes[*at..].starts_with(b"JfRm"));
@@ -612,7 +616,8 @@ fn a_log_without_its_newest_segment_does_not_open() {
 #[test]
 fn a_known_log_without_a_begun_segment_does_not_open() {
     let machine = Machine::new(&mut SmallRng::seed_from_u64(3), without_bug);
-    let (fs, dir) = (machine.disk.mount(), Path::new(DIR));
+    let fs = machine.disk.mount();
+    let dir = Path::new(DIR);
     fs.create_dir(&dir.join("lost+found")).unwrap();
     let options = Options { create: false, ..Options::default() };
     let must_be_lost = || {

@@ -29,7 +29,8 @@ const STUCK_AFTER: Duration = Duration::from_secs(120);
 #[test]
 fn threads_on_one_log_read_what_was_written_and_lose_nothing() {
     let until = Instant::now() + Duration::from_secs(number("THREADS_SECONDS").unwrap_or(5));
-    let (mut seed, counts) = (number("THREADS_SEED").unwrap_or(0), Arc::<Counts>::default());
+    let mut seed = number("THREADS_SEED").unwrap_or(0);
+    let counts = Arc::<Counts>::default();
     // A slow machine needs longer for the first read and the first repair.
     let has_tested_all = || counts.read.load(Ordering::Relaxed) > 0 && counts.repaired.load(Ordering::Relaxed) > 0;
     while Instant::now() < until || !has_tested_all() {
@@ -123,7 +124,9 @@ fn live(machine: &mut Machine, rots: bool, rng: &mut SmallRng, counts: &Counts) 
         for seed in [(); READERS].map(|()| rng.next_u64()) {
             scope.spawn(move || life.repeat(seed, |rng| life.read(rng)));
         }
-        let (repairs, scrubs, mut scrubber) = (rng.next_u64(), rng.next_u64(), life.log.scrubber());
+        let repairs = rng.next_u64();
+        let scrubs = rng.next_u64();
+        let mut scrubber = life.log.scrubber();
         scope.spawn(move || life.repeat(repairs, |rng| life.rot_and_repair(rng)));
         // Ignore scrubber errors, because a node only logs them and continues.
         scope.spawn(move || life.repeat(scrubs, |_| scrubber.step_blocking().map(drop).or(Ok(()))));
@@ -234,9 +237,11 @@ impl Life<'_> {
     /// Reads a random range, and requires that each entry is the one that was written at its position.
     fn read(&self, rng: &mut SmallRng) -> Result<(), String> {
         let committed = self.committed.load(Ordering::Acquire);
-        let (first, last) = (self.log.first_position(), self.log.last().map_or(0, |id| id.position));
+        let first = self.log.first_position();
+        let last = self.log.last().map_or(0, |id| id.position);
         let from = rng.random_range(first..=last.max(first));
-        let (to, max_bytes) = (from + rng.random_range(1..60), rng.random_range(0..20_000));
+        let to = from + rng.random_range(1..60);
+        let max_bytes = rng.random_range(0..20_000);
         let mut entries: Vec<LogEntry> = Vec::new();
         self.retry_until_timeout(|| match self.log.read_blocking(from, to, max_bytes) {
             _ if self.is_over() => Ok(()),
@@ -286,7 +291,8 @@ impl Life<'_> {
 
     /// Flips a bit in the body of a synced entry.
     fn rot(&self, rng: &mut SmallRng) {
-        let (first, durable) = (self.log.first_position(), self.log.durable().map_or(0, |id| id.position));
+        let first = self.log.first_position();
+        let durable = self.log.durable().map_or(0, |id| id.position);
         let Some(id) = self.log.log_id_at(rng.random_range(first..=durable.max(first))) else { return };
         let body = entry(self.salt, id).body;
         // Skip short bodies, because their bytes may also occur elsewhere in the file.

@@ -102,7 +102,8 @@ fn follower(rng: &mut SmallRng, requests: &[Request], own: u64) -> Result<Machin
 
 impl Replica {
     fn of(mut machine: Machine) -> Replica {
-        let (proven, before_last) = (machine.proven, machine.before_last.take());
+        let proven = machine.proven;
+        let before_last = machine.before_last.take();
         Replica { original: machine.oracle.requested.clone(), machine, proven, before_last }
     }
 }

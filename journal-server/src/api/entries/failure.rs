@@ -46,7 +46,8 @@ impl Failure {
     }
 
     pub fn unknown(message: String) -> Failure {
-        let (outcome, reason) = ("unknown", "undecided".into());
+        let outcome = "unknown";
+        let reason = "undecided".into();
         Failure { outcome, reason, ..Failure::invalid(StatusCode::GATEWAY_TIMEOUT, message) }
     }
 

@@ -47,7 +47,8 @@ where
     let served = async {
         refuse_web_pages(&request, has_tls)?;
         let query = Query::parse(&request.method, request.uri.query().unwrap_or_default())?;
-        let (context, extensions) = (gate.open()?, &request.extensions);
+        let context = gate.open()?;
+        let extensions = &request.extensions;
         let name = request.uri.path().strip_prefix(PATH).unwrap_or_default();
         match query {
             Query::Append { at } => {
@@ -111,7 +112,8 @@ impl Query {
                 format!("`{pair:.40}` is unknown, malformed or repeated: {known}"),
             )
         };
-        let (mut position, mut follows) = (None, false);
+        let mut position = None;
+        let mut follows = false;
         for pair in text.split('&').filter(|pair| !pair.is_empty()) {
             match (pair.split_once('=').unwrap_or((pair, "")), appends) {
                 (("at", value), true) | (("from", value), false) if position.is_none() => {

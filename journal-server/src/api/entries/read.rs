@@ -67,7 +67,8 @@ pub(super) async fn open(
         let why = format!("position {from} is beyond the journal's tail, {}: was it restored?", confirmed.tail);
         return Err(Refusal::new(Reason::Invalid, why).into());
     }
-    let (context, client) = (gate.open()?, extensions.get::<Arc<Client>>().cloned());
+    let context = gate.open()?;
+    let client = extensions.get::<Arc<Client>>().cloned();
     let reading = Reading {
         cursor: group.tail(from),
         next: from,
@@ -214,7 +215,8 @@ mod tests {
         let path = Path::new("rules");
         let rules = Rules::parse(path, "[[rule]]\nwho = ['*']\nmay = ['read']\njournals = ['a']", None).unwrap();
         let reading = follow(vec![b'x'], &rules, &one_client()).await;
-        let (group, to) = (reading.group.clone(), position_line(reading.next + 1));
+        let group = reading.group.clone();
+        let to = position_line(reading.next + 1);
         let mut chunks = pin!(chunks(reading));
         assert!(chunks.next().await.unwrap().unwrap().ends_with(to.as_bytes()));
         assert_eq!(chunks.next().await.unwrap().unwrap(), to);

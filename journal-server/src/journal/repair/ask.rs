@@ -38,7 +38,9 @@ pub fn sources(shared: &Shared, group: u64) -> Vec<Source> {
     let of_cluster = file.cluster.iter().flat_map(|cluster| &cluster.members);
     let mut sources = BTreeMap::new();
     for member in of_group.chain(of_system).chain(of_cluster) {
-        let (node, name, address) = (member.node_id.0, member.name.clone(), member.address.clone());
+        let node = member.node_id.0;
+        let name = member.name.clone();
+        let address = member.address.clone();
         sources.entry(node).or_insert(Source { node, name, address });
     }
     sources.remove(&shared.node());

@@ -213,7 +213,8 @@ mod tests {
 
     #[test]
     fn a_conflicting_entry_proves_absence_a_hole_does_not() {
-        let (shorter, other) = (LogId::new(5, 9), LogId::new(6, 20));
+        let shorter = LogId::new(5, 9);
+        let other = LogId::new(6, 20);
         assert_eq!(case(THREE).rule(&[answer(2, 6, shorter), answer(3, 6, other)]), cut(2, 6));
         let same = LogId::new(5, 20);
         assert_eq!(case(THREE).rule(&[answer(2, 6, shorter), answer(3, 6, same)]), Decision::Wait);

@@ -37,7 +37,8 @@ pub struct HoleFiller {
 
 impl HoleFiller {
     pub fn new(shared: &Arc<Shared>, group: u64, log: Log, progress: Arc<ProgressTracker>) -> Arc<HoleFiller> {
-        let (replica, recovered) = (OnceLock::new(), AtomicBool::new(false));
+        let replica = OnceLock::new();
+        let recovered = AtomicBool::new(false);
         Arc::new(HoleFiller { shared: shared.clone(), group, log, progress, replica, recovered })
     }
 
@@ -147,7 +148,8 @@ impl HoleFiller {
         let (done, written) = oneshot::channel();
         self.log.barrier(Box::new(move |result| drop(done.send(result))));
         let _ = written.await;
-        let (mut sources, mut waits) = (self.sources(), Vec::new());
+        let mut sources = self.sources();
+        let mut waits = Vec::new();
         for hole in self.log.holes() {
             if let Some(why) = self.fill(&hole, &mut sources).await {
                 waits.push(why);
@@ -172,7 +174,8 @@ impl HoleFiller {
 
     /// Fills a hole from the other members. Returns why it is still open, or None if it is filled.
     async fn fill(&self, hole: &Hole, sources: &mut [Source]) -> Option<String> {
-        let (mut answers, mut filled) = (Vec::new(), false);
+        let mut answers = Vec::new();
+        let mut filled = false;
         for source in sources.iter() {
             let offer = |entries: Vec<LogEntry>| {
                 let log = self.log.clone();

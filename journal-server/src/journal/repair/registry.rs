@@ -26,8 +26,9 @@ pub(super) struct LogUnderRepair {
 
 impl LogUnderRepair {
     pub(super) fn new(damaged: Damaged) -> Arc<LogUnderRepair> {
-        let (name, repaired, damaged_segments) =
-            (damaged.name().to_owned(), AtomicU64::default(), AtomicU64::default());
+        let name = damaged.name().to_owned();
+        let repaired = AtomicU64::default();
+        let damaged_segments = AtomicU64::default();
         let log = LogUnderRepair { name, damaged: Mutex::new(Some(damaged)), repaired, damaged_segments };
         log.with(|_| ());
         Arc::new(log)
@@ -169,8 +170,10 @@ fn answer_running(log: &Log, from: u64, to: u64, max_bytes: usize) -> Answer {
     // Read the vote first. The vote's term never decreases, so everything that is read afterwards shows the log in that
     // term or a later one.
     let vote = log.vote();
-    let (first, last) = (log.first_position(), log.last());
-    let (mut at, end) = (from.max(first), to.min(last.map_or(0, |id| id.position + 1)));
+    let first = log.first_position();
+    let last = log.last();
+    let mut at = from.max(first);
+    let end = to.min(last.map_or(0, |id| id.position + 1));
     let mut answer = Answer { vote, last, first, cut: log.purge_mark(), ..Answer::default() };
     let mut bytes_left = max_bytes;
     while at < end && bytes_left > 0 && answer.damaged.len() < DAMAGED_MAX {
@@ -209,7 +212,8 @@ mod tests {
 
     #[test]
     fn an_entry_that_does_not_fit_goes_into_the_next_answer() {
-        let (disk, dir) = (FaultDisk::new(1), Path::new("/1"));
+        let disk = FaultDisk::new(1);
+        let dir = Path::new("/1");
         let ids = Ids { cluster: 1, node: 1, group: 1 };
         let open = || journal_log::open(disk.mount(), dir, ids, Options::default()).unwrap();
         let Opened::Ready { log, mut writer, .. } = open() else { panic!("an empty disk is not damaged") };

@@ -138,7 +138,8 @@ async fn cut(
         return Ok(false);
     }
     if voters.as_ref().is_none_or(|(below, _)| *below != hole.first) {
-        let (log, below) = (log.clone(), hole.first);
+        let log = log.clone();
+        let below = hole.first;
         // A failed lookup does not fail the repair. The voters stay unknown, so nothing is cut, and the next round
         // tries again.
         let look_up = move || {

@@ -65,7 +65,8 @@ impl Checks {
     }
 
     pub fn on_report(&mut self, node: u64, health: &NodeHealth, at: Instant) {
-        let (zone, checkpoints_held) = (health.zone.clone(), health.checkpoints_held.clone());
+        let zone = health.zone.clone();
+        let checkpoints_held = health.checkpoints_held.clone();
         self.reports.insert(node, Report { at, ready: health.serves, zone, checkpoints_held });
     }
 

@@ -38,7 +38,8 @@ pub async fn run(node: Arc<Node>, groups: Arc<Groups>) {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            let (own, now) = (node.health_report(&groups), Instant::now());
+            let own = node.health_report(&groups);
+            let now = Instant::now();
             node.checks.lock().on_report(groups.shared().node(), &own, now);
             groups.with_catalogue(|catalogue| node.checks.lock().check(catalogue, now));
         }

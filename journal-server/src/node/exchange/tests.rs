@@ -82,7 +82,8 @@ impl World {
 
     /// Runs until the next step is recorded, and returns its first word and the seconds that have passed.
     fn next(&mut self) -> (String, u64) {
-        let (begun, steps) = (self.now, self.steps.len());
+        let begun = self.now;
+        let steps = self.steps.len();
         while self.steps.len() == steps {
             assert!(self.now - begun < Duration::from_secs(7200), "no step: {:?}", self.catalogue);
             self.tick();
@@ -97,7 +98,8 @@ impl World {
         for Machine { member, zone, node, ready, checkpoints_held, .. } in self.machines.iter().filter(|it| it.runs) {
             answers.insert(member.clone(), *node);
             if self.group.nodes.contains_key(node) {
-                let (zone, checkpoints_held) = (zone.clone(), checkpoints_held.clone());
+                let zone = zone.clone();
+                let checkpoints_held = checkpoints_held.clone();
                 let health = NodeHealth { serves: *ready, zone, checkpoints_held, ..NodeHealth::default() };
                 self.checks.on_report(*node, &health, self.now);
             }

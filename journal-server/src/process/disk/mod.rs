@@ -221,7 +221,8 @@ impl Disk {
                 reported = space_level;
             }
             tokio::time::sleep(self.until_next_sample()).await;
-            let (fs, dir) = (self.0.fs.clone(), self.0.dir.clone());
+            let fs = self.0.fs.clone();
+            let dir = self.0.dir.clone();
             let taken = self.0.estimate.lock().taken;
             match env.blocking(move || fs.space(&dir)).await {
                 Ok(space) => {
@@ -314,7 +315,8 @@ impl Disk {
     }
 
     fn log_level_change(&self, before: SpaceLevel, space_level: SpaceLevel, check: &Check) {
-        let (free_bytes, kept_free) = (self.space().free_bytes, self.kept_free());
+        let free_bytes = self.space().free_bytes;
+        let kept_free = self.kept_free();
         if space_level == SpaceLevel::Ok {
             tracing::info!(free_bytes, "disk space is sufficient again, admitting all entries");
             return check.ok();

@@ -237,7 +237,8 @@ mod tests {
         #[test]
         fn less_space_never_admits_more(a in 0u64..2000, b in 0u64..2000, kept in 0u64..900, before in 0u32..5) {
             let before = SpaceLevel::from_wire(before);
-            let (less, more) = (a.min(b), a.max(b));
+            let less = a.min(b);
+            let more = a.max(b);
             prop_assert!(thresholds().evaluate(less, kept, before) >= thresholds().evaluate(more, kept, before));
             prop_assert!(thresholds().evaluate(a, kept, before) >= thresholds().evaluate(a, 0, before));
         }

@@ -37,7 +37,8 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     scene::fill(&scene, OBJECTS, OBJECT_BYTES).await?;
     let journal = scene::journal(&scene).await?;
     let end = Instant::now() + Duration::from_secs(60 * minutes);
-    let (mut disk, mut phases) = (DiskUse::default(), Vec::new());
+    let mut disk = DiskUse::default();
+    let mut phases = Vec::new();
     while Instant::now() < end {
         let phase = phase(&scene, &journal, &mut disk, end).await?;
         print_step(format!("{} a checkpoint: {phase}", if phase.is_upload { "during" } else { "without" }));
@@ -58,7 +59,8 @@ struct Phase {
 impl fmt::Display for Phase {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Outcome { per_second, seconds, all, .. } = &self.puts;
-        let (p99, longest) = (all.p99_us as f64 / 1e3, all.max_us as f64 / 1e3);
+        let p99 = all.p99_us as f64 / 1e3;
+        let longest = all.max_us as f64 / 1e3;
         write!(f, "{per_second:.0}/s, p99 {p99:.1} ms, longest {longest:.0} ms in {seconds:.0} s")
     }
 }

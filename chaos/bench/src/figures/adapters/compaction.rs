@@ -51,7 +51,8 @@ pub async fn measure(plan: &Plan, adapters: usize, table: &mut Table) -> anyhow:
             took
         };
         let (during, took) = tokio::join!(scene::load(&scene, "during", during), compacting);
-        let (during, took) = (during?, took?);
+        let during = during?;
+        let took = took?;
         ratios.push(during.all.p99_us as f64 / before.all.p99_us.max(1) as f64);
         print_step(format!(
             "p99 {} → {} ms in {:.0} s",

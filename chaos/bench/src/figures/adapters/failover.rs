@@ -143,7 +143,9 @@ async fn row(
     print_step(format!("{what}, {} times", plan.kills));
     let scene = shape.start(plan, fault).await?;
     let recorder = scene.record();
-    let (mut gaps, mut failed, mut failed_later) = (Vec::new(), 0, 0);
+    let mut gaps = Vec::new();
+    let mut failed = 0;
+    let mut failed_later = 0;
     for _ in 0..plan.kills {
         let answers = once(&scene, shape, fault).await?;
         gaps.push(answers.gap.as_secs_f64() * 1e3);
@@ -255,14 +257,19 @@ struct Answers {
 
 impl Load {
     fn start(server: &Server) -> Load {
-        let (requests, stop, client) =
-            (Arc::<Mutex<Vec<Request>>>::default(), CancellationToken::new(), server.client());
-        let (sent, stopped) = (requests.clone(), stop.clone());
+        let requests = Arc::<Mutex<Vec<Request>>>::default();
+        let stop = CancellationToken::new();
+        let client = server.client();
+        let sent = requests.clone();
+        let stopped = stop.clone();
         let sender = tokio::spawn(async move {
-            let (mut ticks, mut calls) = (interval(Duration::from_millis(5)), JoinSet::new());
+            let mut ticks = interval(Duration::from_millis(5));
+            let mut calls = JoinSet::new();
             ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
             while stopped.run_until_cancelled(ticks.tick()).await.is_some() {
-                let (sent, mut client, number) = (sent.clone(), client.clone(), calls.len());
+                let sent = sent.clone();
+                let mut client = client.clone();
+                let number = calls.len();
                 let is_put = number.is_multiple_of(2);
                 sent.lock().push(Request { is_put, sent: Instant::now(), succeeded: None });
                 calls.spawn(async move {
@@ -316,7 +323,8 @@ async fn restarts(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     print_step(format!("3 members, one is restarted, {} times", plan.kills));
     let program = build_peer(&plan.repository, "clients")?.context("etcd's Go client could not be built here")?;
     let scene = Shape::Members.start(plan, Fault::Killed).await?;
-    let (mut gaps, mut failed) = (Vec::new(), 0);
+    let mut gaps = Vec::new();
+    let mut failed = 0;
     for round in 0..plan.kills {
         // Every second time, the member's node leads.
         let member = &scene[(leader(&scene, Shape::Members).await? + round % 2) % 3];
@@ -355,7 +363,8 @@ async fn busy(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let adapters = || scene.iter().map(|server| server.child("child")).collect::<Vec<_>>();
     let terms =
         async || anyhow::Ok(scene.cluster().status(0).await?.groups.iter().take(2).map(|it| it.term).sum::<u64>());
-    let (adapters_before, terms_before) = (adapters(), terms().await?);
+    let adapters_before = adapters();
+    let terms_before = terms().await?;
     let ended = Arc::new(AtomicBool::new(false));
     for _ in 0..4 {
         let ended = ended.clone();

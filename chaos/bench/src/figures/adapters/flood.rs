@@ -86,7 +86,8 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
 
 /// Unlike [`Deployment::load`], this leaves failed operations to the caller.
 async fn run(plan: &LoadPlan) -> anyhow::Result<Outcome> {
-    let (plan, profile) = (plan.clone(), plan.profile);
+    let profile = plan.profile;
+    let plan = plan.clone();
     tokio::task::spawn_blocking(move || etcd_load::run(&plan)).await?.with_context(|| format!("the load {profile:?}"))
 }
 

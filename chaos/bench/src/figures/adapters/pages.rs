@@ -20,7 +20,9 @@ const OLD: Duration = Duration::from_secs(10);
 type Ratios = Vec<(f64, f64)>;
 
 pub async fn measure(plan: &Plan, adapters: usize, table: &mut Table) -> anyhow::Result<()> {
-    let (mut first, mut old, mut next) = (Ratios::new(), Ratios::new(), Ratios::new());
+    let mut first = Ratios::new();
+    let mut old = Ratios::new();
+    let mut next = Ratios::new();
     for number in 1..=plan.pairs {
         print_step(format!(
             "pair {number} of {}: {}, pages of 500 from {FEW} keys, then from {MANY}",

@@ -24,12 +24,14 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     print_step(format!("two of three disks are lost, with {OBJECTS} objects of {OBJECT_BYTES} bytes"));
     let scene = scene::adapters(plan, 1).await?;
     scene::fill(&scene, OBJECTS, OBJECT_BYTES).await?;
-    let (adapter, mut client) = (&scene[0], scene.client(0));
+    let adapter = &scene[0];
+    let mut client = scene.client(0);
     let objects = count_objects(&mut client).await?;
 
     let workload =
         Workload { pause: Duration::ZERO, timeout: PUT_TIMEOUT, value_bytes: OBJECT_BYTES, ..Workload::default() };
-    let (recorder, lost) = (Recorder::start(&scene, workload), &scene.cluster().nodes()[..2]);
+    let recorder = Recorder::start(&scene, workload);
+    let lost = &scene.cluster().nodes()[..2];
     sleep(WRITING).await;
     lost.iter().for_each(|node| node.kill9());
     let writes = recorder.end().await;
@@ -46,8 +48,10 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let recovery = scene.spawn(command)?;
     let until_printed = async |text: &str| recovery.wait_printed(text).await.map(|()| Instant::now());
     let recovering = async {
-        let (read, formed) = (until_printed("Plan:").await?, until_printed("writing").await?);
-        let (published, printed) = (until_printed("is recovered").await?, recovery.printed());
+        let read = until_printed("Plan:").await?;
+        let formed = until_printed("writing").await?;
+        let published = until_printed("is recovered").await?;
+        let printed = recovery.printed();
         print_step(&printed);
         while !matches!(timeout(PUT_TIMEOUT, client.put("after", vec![b'v'; OBJECT_BYTES])).await, Ok(Ok(_))) {
             sleep(POLL).await;
@@ -85,7 +89,8 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
 }
 
 async fn count_objects(client: &mut Client) -> anyhow::Result<i64> {
-    let (key, range_end) = ("/registry/".into(), "/registry0".into());
+    let key = "/registry/".into();
+    let range_end = "/registry0".into();
     let request = RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() };
     Ok(client.kv.range(request).await?.into_inner().count)
 }

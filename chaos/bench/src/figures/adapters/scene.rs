@@ -134,7 +134,8 @@ pub async fn fill_in_random_order(
     value_bytes: usize,
     puts: usize,
 ) -> anyhow::Result<()> {
-    let (kv, mut rng) = (scene[0].client().kv, StdRng::seed_from_u64(1));
+    let kv = scene[0].client().kv;
+    let mut rng = StdRng::seed_from_u64(1);
     let mut numbers: Vec<u64> = (0..objects).collect();
     numbers.shuffle(&mut rng);
     let txns = numbers.chunks(puts).map(|numbers| {
@@ -143,8 +144,8 @@ pub async fn fill_in_random_order(
             let put = PutRequest { key, value: etcd_load::value(&mut rng, value_bytes).into(), ..Default::default() };
             RequestOp { request: Some(request_op::Request::RequestPut(put)) }
         };
-        let (mut kv, txn) =
-            (kv.clone(), TxnRequest { success: numbers.iter().map(put).collect(), ..Default::default() });
+        let mut kv = kv.clone();
+        let txn = TxnRequest { success: numbers.iter().map(put).collect(), ..Default::default() };
         async move { kv.txn(txn).await.map(drop) }
     });
     stream::iter(txns).buffer_unordered(FILL_PUTS / puts).try_collect().await.context("cannot write the objects")

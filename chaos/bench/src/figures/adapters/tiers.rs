@@ -33,7 +33,8 @@ pub async fn measure(plan: &Plan, tier: &Tier, table: &mut Table) -> anyhow::Res
         .kill_on_drop(true)
         .spawn()?;
     let mut lines = BufReader::new(check.stdout.take().context("its output is piped")?).lines();
-    let (mut results, mut is_killed) = (Vec::new(), false);
+    let mut results = Vec::new();
+    let mut is_killed = false;
     while let Some(line) = lines.next_line().await? {
         eprintln!("    {line}");
         if line.starts_with(MIDDLE) {

@@ -29,7 +29,8 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     for number in 0..DELETED {
         client.put(&format!("/registry/limitranges/shop/{number}"), object("shop", &number.to_string())).await?;
     }
-    let [key, range_end] = ["/registry/limitranges/shop/", "/registry/limitranges/shop0"];
+    let key = "/registry/limitranges/shop/";
+    let range_end = "/registry/limitranges/shop0";
     let delete = DeleteRangeRequest { key: key.into(), range_end: range_end.into(), ..Default::default() };
     client.kv.delete_range(delete).await?;
 
@@ -45,7 +46,8 @@ pub async fn measure(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let proposed_s = began.elapsed().as_secs_f64();
     let at = dry_run.rsplit_once(" --yes").and_then(|(command, _)| command.rsplit(' ').next());
     let at = at.with_context(|| format!("the dry run has proposed no moment: {dry_run}"))?;
-    let (began, running) = (Instant::now(), undelete(&["--at", at, "--yes"])?);
+    let began = Instant::now();
+    let running = undelete(&["--at", at, "--yes"])?;
     running.wait_printed("keys are written").await?;
     let written_s = began.elapsed().as_secs_f64();
     running.finish().await.map_err(|printed| anyhow!(printed))?;

@@ -42,7 +42,8 @@ async fn compare(plan: &Plan, table: &mut Table, objects: u64, kib: usize) -> an
         scene::fill_in_random_order(scene, objects, kib << 10, PUTS).await?;
     }
     for (way, how, page) in WAYS {
-        let (mut our_times, mut their_times) = (Vec::new(), Vec::new());
+        let mut our_times = Vec::new();
+        let mut their_times = Vec::new();
         for number in 0..=plan.pairs {
             let pair = (list(&ours, objects, page).await?, list(&theirs, objects, page).await?);
             eprintln!("    {how}: {:.2} s; etcd {:.2} s", pair.0, pair.1);
@@ -72,8 +73,11 @@ async fn compare(plan: &Plan, table: &mut Table, objects: u64, kib: usize) -> an
 
 /// Lists all objects at one revision, and returns the seconds that this took.
 async fn list(scene: &Deployment, objects: u64, page: i64) -> anyhow::Result<f64> {
-    let (mut kv, began, mut listed) = (scene[0].client().kv, Instant::now(), 0);
-    let (key, range_end) = ("/registry/pods/".into(), "/registry/pods0".into());
+    let mut kv = scene[0].client().kv;
+    let began = Instant::now();
+    let mut listed = 0;
+    let key = "/registry/pods/".into();
+    let range_end = "/registry/pods0".into();
     let mut request = RangeRequest { key, range_end, limit: page, ..Default::default() };
     if page == 0 {
         let mut pieces = kv.range_stream(request).await?.into_inner();

@@ -91,7 +91,8 @@ async fn compare(
         return Ok(());
     }
     let etcd = Stock::build(&plan.repository, "3.7")?.context("etcd could not be built here")?;
-    let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+    let mut ours = Vec::new();
+    let mut theirs = Vec::new();
     for number in 1..=plan.pairs {
         for (program, values) in [(None, &mut ours), (Some(&etcd), &mut theirs)] {
             let side = program.map_or("adapters", |_| "etcd");
@@ -111,7 +112,8 @@ async fn compare(
         let ratios = ours.iter().zip(&theirs).map(|(ours, theirs)| ours / theirs).collect();
         let note = format!("{}; etcd {}", range(&ours, 2), range(&theirs, 2));
         let value = Some(median(if unit == "x" { ratios } else { ours }));
-        let (name, what) = (name.into(), what.into());
+        let name = name.into();
+        let what = what.into();
         let (comparison, target) = target.map_or((Comparison::NoTarget, 0.0), |target| (Comparison::AtMost, target));
         table.push(Figure { name, what, unit, comparison, target, value, note });
     }
@@ -122,7 +124,8 @@ async fn compare(
 /// the worse of the other two.
 async fn alone(plan: &Plan, scene: &Deployment, profile: Profile) -> anyhow::Result<(f64, [f64; 2])> {
     let leader = scene::leaders_endpoint(scene).await?;
-    let (mut worst_p50, mut worst_p99) = (0.0_f64, [0.0_f64; 2]);
+    let mut worst_p50 = 0.0_f64;
+    let mut worst_p99 = [0.0_f64; 2];
     for endpoint in scene.endpoints() {
         let load = closed_loop(profile, 1, 16, 256, plan.adapter_duration_s);
         let outcome = scene::load(scene, "one client", LoadPlan { endpoints: vec![endpoint.clone()], ..load }).await?;
@@ -145,7 +148,8 @@ async fn busy(plan: &Plan, scene: &Deployment) -> anyhow::Result<Vec<f64>> {
 /// The rate of a checkpoint, from its beginning to its registration. Its writer was restarted, and so belongs to no
 /// zone any more: all nodes are far from it.
 async fn checkpoint(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
-    let (mut rates, mut megabytes) = (Vec::new(), 0.0);
+    let mut rates = Vec::new();
+    let mut megabytes = 0.0;
     for number in 1..=plan.pairs {
         print_step(format!("run {number} of {}: a checkpoint of {CHECKPOINT_OBJECTS} objects in zones", plan.pairs));
         let scene = scene::adapter_setup(plan, 3).zones(FAR).flags(["--checkpoint-tail-bytes=0"]).start().await?;

@@ -107,7 +107,8 @@ async fn reopen(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let needs = Needs { memory: objects.bytes() * 3 / 4, disk: [objects.bytes() * 5 / 4, objects.bytes() * 5] };
     let store = LargeStore::start(plan, "large_reopen", needs, 0).await?;
     let run = async {
-        let (program, dir) = (sibling_program("etcd-adapter")?, plan.fresh("one-core")?);
+        let program = sibling_program("etcd-adapter")?;
+        let dir = plan.fresh("one-core")?;
         let on_one_core = dir.path().join("etcd-adapter");
         let first_core = "$(taskset -pc $$ | sed 's/.*: //; s/[,-].*//')";
         std::fs::write(
@@ -118,7 +119,8 @@ async fn reopen(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
         store.phase("fill", store.fill(objects, 0..objects.count)).await?;
         // Not measured, because the store may still have compactions to do after the fill.
         store.restart(objects, true).await?;
-        let (mut one, mut all) = (Vec::new(), Vec::new());
+        let mut one = Vec::new();
+        let mut all = Vec::new();
         for _ in 0..plan.pairs {
             for (program, times) in [(&on_one_core, &mut one), (&program, &mut all)] {
                 store.adapter.set_program(program.clone());
@@ -155,7 +157,8 @@ async fn renew(plan: &Plan, store: &LargeStore, objects: Objects, table: &mut Ta
     // This key puts the built-in partitions in force.
     store.adapter.client().kv.put(PutRequest { key: KUBERNETES_KEY.into(), ..Default::default() }).await?;
     let ((), filled) = store.phase("fill", store.fill(objects, 0..objects.count)).await?;
-    let (length, stop) = (RENEWALS_FOR * plan.large_percent / 100, Arc::new(AtomicBool::new(false)));
+    let length = RENEWALS_FOR * plan.large_percent / 100;
+    let stop = Arc::new(AtomicBool::new(false));
     let renewals = LoadPlan {
         endpoints: vec![store.adapter.endpoint().to_string()],
         rate: Some(RENEWALS_PER_SECOND),
@@ -164,7 +167,8 @@ async fn renew(plan: &Plan, store: &LargeStore, objects: Objects, table: &mut Ta
         stop: Some(stop.clone()),
         ..closed_loop(Profile::Leases, 1000, NODES, 0, length.as_secs())
     };
-    let (began, start) = (Instant::now(), store.journal.check_tail().await?.start);
+    let began = Instant::now();
+    let start = store.journal.check_tail().await?.start;
     let renewing = async { tokio::task::spawn_blocking(move || etcd_load::run(&renewals)).await? };
     let both =
         store.phase("renewals", async { tokio::try_join!(renewing, compact(store, length / COMPACTIONS)) }).await;
@@ -188,13 +192,16 @@ async fn renew(plan: &Plan, store: &LargeStore, objects: Objects, table: &mut Ta
     add("large_count_memory", "peak of heap and tmpfs", gb(memory), (Comparison::Below, 9.0, "GB"), peaks);
     // Compare the lows, because a peak depends on whether a checkpoint happens to be under way.
     let lows = [0, 1, 2].map(|third| {
-        let (from, samples) = (began + length * third / 3, store.samples.borrow());
+        let from = began + length * third / 3;
+        let samples = store.samples.borrow();
         let within = samples.iter().filter(|it| (from..from + length / 3).contains(&it.at));
         within.map(|it| gb(it.memory())).fold(f64::NAN, f64::min)
     });
-    let (what, note) = ("lowest memory in the last third, relative to the second", format!("{} GB", list(&lows, 2)));
+    let what = "lowest memory in the last third, relative to the second";
+    let note = format!("{} GB", list(&lows, 2));
     add("large_count_growth", what, lows[2] / lows[1], (Comparison::AtMost, 1.1, "x"), note);
-    let (longest, note) = (sweeps.iter().copied().fold(0.0, f64::max), format!("{} s", range(&sweeps, 1)));
+    let longest = sweeps.iter().copied().fold(0.0, f64::max);
+    let note = format!("{} s", range(&sweeps, 1));
     add("large_count_sweep", "longest sweep, with forgetting", longest, (Comparison::Below, 60.0, "s"), note);
 
     let checkpoint = store.newest_checkpoint().await?.context("no checkpoint was registered")?;
@@ -204,7 +211,8 @@ async fn renew(plan: &Plan, store: &LargeStore, objects: Objects, table: &mut Ta
     let tail = checkpoint.tail_bytes as f64 / checkpoint.bytes as f64;
     add("large_count_tail", what, tail, (Comparison::AtMost, 4.0, "x"), note);
     let trimmed = store.journal.check_tail().await?.start.0 - start.0;
-    let (what, note) = ("entries trimmed during the renewals", format!("from position {start} on"));
+    let what = "entries trimmed during the renewals";
+    let note = format!("from position {start} on");
     add("large_count_trimmed", what, trimmed as f64, (Comparison::AtLeast, 1.0, ""), note);
     Ok(())
 }
@@ -212,7 +220,9 @@ async fn renew(plan: &Plan, store: &LargeStore, objects: Objects, table: &mut Ta
 /// Compacts in the middle of each interval. Returns the seconds from the beginning of forgetting to the end of each
 /// sweep.
 async fn compact(store: &LargeStore, every: Duration) -> anyhow::Result<Vec<f64>> {
-    let (mut kv, began, mut sweeps) = (store.adapter.client().kv, Instant::now(), Vec::new());
+    let mut kv = store.adapter.client().kv;
+    let began = Instant::now();
+    let mut sweeps = Vec::new();
     for number in 0..COMPACTIONS {
         sleep_until(began + every * number + every / 2).await;
         let header = kv.range(RangeRequest { key: "x".into(), ..Default::default() }).await?.into_inner().header;
@@ -238,7 +248,8 @@ async fn compact(store: &LargeStore, every: Duration) -> anyhow::Result<Vec<f64>
 /// The nodes trim the journal up to that checkpoint when their disks fill up, and refuse writes for that moment.
 async fn size(plan: &Plan, table: &mut Table) -> anyhow::Result<()> {
     let objects = objects(plan, 32_000_000_000 / 8192, 8192, true);
-    let (bytes, half) = (objects.bytes(), objects.count / 2);
+    let bytes = objects.bytes();
+    let half = objects.count / 2;
     let needs = Needs { memory: bytes * 45 / 100, disk: [bytes * 95 / 100, bytes * 120 / 100] };
     let store = LargeStore::start(plan, "large_size", needs, bytes * 495 / 1000).await?;
     let run = async {

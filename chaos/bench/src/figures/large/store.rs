@@ -136,7 +136,8 @@ impl LargeStore {
             .flags(flags)
             .start()
             .await?;
-        let (journal, logs) = (deployment.cluster().journal("kubernetes").await?, plan.dir.join(name));
+        let journal = deployment.cluster().journal("kubernetes").await?;
+        let logs = plan.dir.join(name);
         Ok(LargeStore { adapter: deployment[0].clone(), deployment, journal, samples: RefCell::default(), logs })
     }
 
@@ -187,7 +188,8 @@ impl LargeStore {
 
     fn sample(&self) -> Sample {
         let heap = self.adapter.pids().into_iter().filter_map(procfs::anonymous_bytes).sum();
-        let (tmpfs, disk) = (bytes_in(&self.adapter.data_dir()), bytes_in(self.deployment.dir()));
+        let tmpfs = bytes_in(&self.adapter.data_dir());
+        let disk = bytes_in(self.deployment.dir());
         let sample = Sample { at: Instant::now(), heap, tmpfs, disk };
         self.samples.borrow_mut().push(sample);
         sample
@@ -230,10 +232,13 @@ impl LargeStore {
     /// Writes the objects with these numbers. Repeats a transaction that fails, because a journal with a full disk
     /// refuses writes until it is trimmed.
     pub async fn fill(&self, objects: Objects, numbers: std::ops::Range<u64>) -> anyhow::Result<()> {
-        let (kv, puts) = (self.adapter.client().kv, TXN_PUTS.min(TXN_BYTES / objects.value_bytes));
+        let kv = self.adapter.client().kv;
+        let puts = TXN_PUTS.min(TXN_BYTES / objects.value_bytes);
         let end = numbers.end;
         let write = |first: u64| {
-            let (mut kv, txn, began) = (kv.clone(), objects.txn(first..end.min(first + puts)), Instant::now());
+            let mut kv = kv.clone();
+            let txn = objects.txn(first..end.min(first + puts));
+            let began = Instant::now();
             async move {
                 while let Err(status) = kv.txn(txn.clone()).await {
                     ensure!(began.elapsed() < RETRY_MAX, "object {first} cannot be written: {status}");
@@ -249,9 +254,11 @@ impl LargeStore {
     /// pages. Returns the bytes of the listed values, and the time of the slowest page.
     pub async fn list(&self, objects: Objects, pages_max: usize) -> anyhow::Result<(u64, Duration)> {
         let mut kv = self.adapter.client().kv;
-        let (key, range_end) = ("/registry/pods/".into(), "/registry/pods0".into());
+        let key = "/registry/pods/".into();
+        let range_end = "/registry/pods0".into();
         let mut request = RangeRequest { key, range_end, limit: PAGE, ..Default::default() };
-        let (mut listed, mut slowest) = (0, Duration::ZERO);
+        let mut listed = 0;
+        let mut slowest = Duration::ZERO;
         for _ in 0..pages_max {
             let began = Instant::now();
             let page = kv.range(request.clone()).await?.into_inner();

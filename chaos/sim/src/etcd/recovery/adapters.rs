@@ -60,9 +60,11 @@ struct Held {
 
 /// The adapters of a world, not yet started.
 pub fn all(world: &World, story: Story, endpoints: &[String], ledger: &Ledger, rng: &mut StdRng) -> Vec<Adapter> {
-    let (net, history) = (world.wire.boot(CLIENTS), CallHistory::new(world.invariants.clone()));
+    let net = world.wire.boot(CLIENTS);
+    let history = CallHistory::new(world.invariants.clone());
     // All machines have the same time, because revisions may repeat if a clock is set back.
-    let (trace, runs) = (world.trace.clone(), world.bug != Some(PlantedBug::ClockStopped));
+    let trace = world.trace.clone();
+    let runs = world.bug != Some(PlantedBug::ClockStopped);
     let clock = WallClock::new(move || if runs { trace.wall_clock_ms() } else { WALL_CLOCK_MS });
     // A checkpoint is due after 20,000 bytes. With small values, most worlds end before the first one.
     let value_bytes = if rng.random_bool(0.3) { 4000 } else { 10 };
@@ -84,8 +86,10 @@ pub fn all(world: &World, story: Story, endpoints: &[String], ledger: &Ledger, r
         };
         let Endpoint { machine, channel } =
             Endpoint::new(&net, &Machine::new(options, &world.wire, &world.trace, &history));
-        let (endpoints, pause_ms, history, ledger) =
-            (endpoints.to_vec(), pause_ms.clone(), history.clone(), ledger.clone());
+        let endpoints = endpoints.to_vec();
+        let pause_ms = pause_ms.clone();
+        let history = history.clone();
+        let ledger = ledger.clone();
         Adapter { machine, endpoints, channel, pause_ms, value_bytes, held: Held::default(), history, ledger }
     };
     (0..world.profile.adapters.as_ref().map_or(0, |profile| profile.adapters as u8)).map(adapter).collect()
@@ -106,7 +110,8 @@ impl Adapter {
     pub async fn put(&self) -> bool {
         let key = self.ledger.new_key();
         let request = PutRequest { key: key.clone(), value: vec![b'v'; self.value_bytes].into(), ..Default::default() };
-        let (mut kv, serving) = (KvClient::new(self.channel.clone()), self.machine.served().pop());
+        let mut kv = KvClient::new(self.channel.clone());
+        let serving = self.machine.served().pop();
         let applied = || serving.as_ref().map_or(Position::NONE, |serving| serving.apply_status.lock().applied);
         let from = applied();
         let Some((call, _)) = self.call(kv.put(request), |answer| answer.header).await else { return false };
@@ -131,7 +136,8 @@ impl Adapter {
         call: impl Future<Output = tonic::Result<tonic::Response<T>>>,
         header_of: fn(&T) -> Option<ResponseHeader>,
     ) -> Option<(Call, T)> {
-        let (before, called) = (self.machine.served().pop(), self.ledger.moment());
+        let before = self.machine.served().pop();
+        let called = self.ledger.moment();
         let answer = timeout(CALL_TIMEOUT, call).await.ok()?.ok()?.into_inner();
         let serving = self.machine.served().pop().filter(|after| before.is_some_and(|it| it.start == after.start))?;
         let opened = self.history.opened(&self.machine.name);
@@ -218,7 +224,8 @@ impl Recovery {
     /// Ends an adapter's process, and waits until the next one has started, if the machine is enabled.
     pub(super) async fn end_adapter(&mut self, number: usize, end: End) {
         let machine = self.adapters[number].machine.clone();
-        let (starts, was_enabled) = (machine.starts(), machine.is_enabled());
+        let starts = machine.starts();
+        let was_enabled = machine.is_enabled();
         self.log(format_args!("ends {}: {end:?}", machine.name));
         self.end_process(number, end);
         loop {
@@ -231,7 +238,8 @@ impl Recovery {
 
     /// Gives an adapter the addresses of the site that is in use, and restarts it cleanly if they are new to it.
     pub(super) async fn point_at_site(&mut self, number: usize) {
-        let (endpoints, adapter) = (self.addresses(), &mut self.adapters[number]);
+        let endpoints = self.addresses();
+        let adapter = &mut self.adapters[number];
         adapter.machine.configure(&endpoints, self.joins_existing);
         if std::mem::replace(&mut adapter.endpoints, endpoints) != adapter.endpoints {
             self.end_adapter(number, End::Stop).await;

@@ -120,8 +120,8 @@ impl Archiver {
 
     async fn run_until_killed(&self, host: Host, surroundings: &Rc<Surroundings>) {
         let Surroundings { world, endpoints, adapters, archive, copy_every, max_loss, .. } = &**surroundings;
-        let ((cluster, dialer), metrics) =
-            (connect(world, host, endpoints.borrow().clone()), Arc::<Metrics>::default());
+        let (cluster, dialer) = connect(world, host, endpoints.borrow().clone());
+        let metrics = Arc::<Metrics>::default();
         *self.metrics.lock() = metrics.clone();
         let recoverer = Recoverer {
             adapters: adapters.iter().map(|adapter| adapter.host.address()).collect(),

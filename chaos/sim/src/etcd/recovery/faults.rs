@@ -75,7 +75,8 @@ impl Recovery {
         // A write just before the fault is the one that the fewest copies have.
         self.adapters.choose(&mut self.rng).expect("at least one adapter").put().await;
         self.world.trace.event(format_args!("FAULT {fault:?}"));
-        let (slot, either) = (self.rng.random_range(0..self.slots.len()), self.rng.random_bool(0.5));
+        let slot = self.rng.random_range(0..self.slots.len());
+        let either = self.rng.random_bool(0.5);
         match fault {
             Fault::LoseMachine => self.power_off(slot).await,
             Fault::LoseDisk => self.lose_disks(&[slot], either).await,
@@ -87,7 +88,8 @@ impl Recovery {
                 }
             }
             Fault::LoseMajority => {
-                let (slots, is_stale) = (self.majority(), self.rng.random_bool(0.4));
+                let slots = self.majority();
+                let is_stale = self.rng.random_bool(0.4);
                 if is_stale {
                     self.leave_behind_all_but(&slots).await;
                 }

@@ -212,7 +212,8 @@ impl Recovery {
         let missing = &keys - &self.all_serve().await?;
         ensure!(missing.is_empty(), "the chosen history has lost {missing:?}");
         for &number in &holders.adapters {
-            let ((name, keys), held) = (&stores[number], self.adapters[number].all_keys());
+            let (name, keys) = &stores[number];
+            let held = self.adapters[number].all_keys();
             ensure!(keys.is_subset(&held), "{name} has destroyed its copy of the first history");
         }
         self.world.trace.counted("ended-fork", format_args!("{flags:?}"));

@@ -155,7 +155,8 @@ impl Ledger {
 
     /// Records a journal. The first one must be the one with which the world begins.
     pub fn saw(&self, journal: &Description) {
-        let (mut inner, key) = (self.inner.lock(), journal.identity().key);
+        let mut inner = self.inner.lock();
+        let key = journal.identity().key;
         inner.first_journal.get_or_insert(key);
         inner.journals.entry(key).or_insert_with(|| journal.clone());
     }
@@ -278,20 +279,23 @@ impl Ledger {
     pub fn check_succession(&self, adapter: &str, before: u64, after: u64) {
         let journals = &self.inner.lock().journals;
         if before != after && journals[&after].generation <= journals[&before].generation {
-            let (before, after) = (describe(&journals[&before]), describe(&journals[&after]));
+            let before = describe(&journals[&before]);
+            let after = describe(&journals[&after]);
             self.invariants.violated(format!("{adapter} left {before} for {after}, which is not a later one"));
         }
     }
 
     /// Checks the remaining invariants, and counts the lost writes.
     pub fn check(&self) -> Verdict {
-        let (inner, mut lost) = (self.inner.lock(), BTreeMap::new());
+        let inner = self.inner.lock();
+        let mut lost = BTreeMap::new();
         let reads = inner.check_reads(&mut lost);
         let checks =
             [inner.check_renumbered(), inner.check_order(), reads, inner.check_copies(), inner.check_dropped()];
         checks.into_iter().filter_map(Result::err).for_each(|why| self.invariants.violated(format!("{why:#}")));
         lost.iter().for_each(|(key, excuse)| self.trace.counted("lost-write", format_args!("{key:?}: {excuse:?}")));
-        let (committed, entries) = (inner.writes.len(), inner.states.revisions.len());
+        let committed = inner.writes.len();
+        let entries = inner.states.revisions.len();
         let outcomes = Counts { committed, rejected: 0, unknown: inner.states.sent.len() - committed };
         Verdict { outcomes, unknown_there: entries.saturating_sub(committed), entries }
     }
@@ -380,7 +384,8 @@ impl Inner {
 
     /// Why a read may miss this write.
     fn excuse(&self, write: &Write, read: &Call) -> anyhow::Result<Excuse> {
-        let (mut journal, written_to) = (read.journal, write.call.journal);
+        let mut journal = read.journal;
+        let written_to = write.call.journal;
         ensure!(write.positions.end > self.reach(journal.key, END, written_to.key), "its journal claims to hold it");
         if journal.generation <= written_to.generation {
             return self.side_by_side(&write.call, read).context("no restore or recovery has lost it");
@@ -400,8 +405,8 @@ impl Inner {
     /// Checks that this recovery may have lost this write.
     fn check_report(&self, Write { call, positions, .. }: &Write, report: &Report) -> anyhow::Result<()> {
         // A verdict knows nothing of a journal of which no copy is left, and which worked beside the recovered one.
-        let (is_by_hand, side_by_side) =
-            (self.by_hand.contains(&report.new.key), [Excuse::OldNodes, Excuse::EmptyJournal]);
+        let is_by_hand = self.by_hand.contains(&report.new.key);
+        let side_by_side = [Excuse::OldNodes, Excuse::EmptyJournal];
         if is_by_hand && report.old != call.journal && side_by_side.iter().any(|it| self.allowed.contains(it)) {
             return Ok(());
         }
@@ -425,7 +430,8 @@ impl Inner {
 
     /// Why the journal of the later call may know nothing of the earlier call.
     fn side_by_side(&self, earlier: &Call, later: &Call) -> Option<Excuse> {
-        let (first, second) = (&self.journals[&earlier.journal.key], &self.journals[&later.journal.key]);
+        let first = &self.journals[&earlier.journal.key];
+        let second = &self.journals[&later.journal.key];
         // Journal ids rise within a cluster of nodes. There, a journal is closed or deleted before the next one takes
         // its name, so it must not answer once the next one has.
         if first.cluster_id == second.cluster_id && second.id <= first.id {

@@ -125,7 +125,8 @@ impl Members {
     }
 
     fn look_at_catalogue(&self, seen: &mut Seen, node: &str, groups: &Groups) {
-        let (trace, applied) = (&self.world.trace, groups.system().progress().applied);
+        let trace = &self.world.trace;
+        let applied = groups.system().progress().applied;
         groups.with_catalogue(|catalogue| {
             for step in &catalogue.steps {
                 if seen.steps.insert((step.time_ms, step.text.clone())) {

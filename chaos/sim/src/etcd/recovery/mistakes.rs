@@ -82,7 +82,8 @@ impl Recovery {
         self.pause_up_to(800).await;
         let Some(&number) = self.running_adapters().choose(&mut self.rng).filter(|_| self.rng.random()) else { return };
         let (_, dialer) = connect(&self.world, OPERATOR, self.addresses());
-        let (address, mut file) = (self.adapters[number].machine.host.address(), Vec::new());
+        let address = self.adapters[number].machine.host.address();
+        let mut file = Vec::new();
         if let Ok(Ok(())) = timeout(Duration::from_secs(5), dialer.save(&address, &mut file, &mut |_, _| ())).await {
             self.snapshots.push(file);
         }

@@ -151,7 +151,8 @@ impl Recovery {
         let endpoints: Vec<String> = slots.iter().map(|slot| slot.address.address()).collect();
         let ledger = Ledger::new(&world, story.has_operator());
         let zones = slots.iter().filter(|_| names_zones).map(|slot| (slot.name.clone(), slot.zone)).collect();
-        let (adapters, twins) = (adapters::all(&world, story, &endpoints, &ledger, &mut rng), Twins::default());
+        let adapters = adapters::all(&world, story, &endpoints, &ledger, &mut rng);
+        let twins = Twins::default();
         let surroundings = Rc::new(Surroundings {
             world: world.clone(),
             endpoints: endpoints.into(),

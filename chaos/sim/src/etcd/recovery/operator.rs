@@ -35,7 +35,8 @@ impl Recovery {
     pub(super) async fn recover(&mut self, flags: &Flags, kill: Kill) -> Result<Outcome, Blocked> {
         sleep(Duration::from_millis(1)).await;
         self.log(format_args!("recovers with {flags:?}, killed: {kill:?}"));
-        let (given, in_flight) = (self.places(flags.places).await, Duration::from_millis(self.rng.random_range(0..4)));
+        let given = self.places(flags.places).await;
+        let in_flight = Duration::from_millis(self.rng.random_range(0..4));
         let (cluster, dialer) = connect(&self.world, OPERATOR, self.addresses());
         let recoverer = Recoverer {
             adapters: self.adapters.iter().map(|adapter| adapter.machine.host.address()).collect(),
@@ -78,7 +79,8 @@ impl Recovery {
         for machine in self.adapters.iter().map(|it| &it.machine).filter(|it| !it.is_enabled()) {
             let open = || {
                 let directory = machine.directory().0.killed();
-                let (record, store) = (directory.record()?.context("it has no record")?, directory.open()?);
+                let record = directory.record()?.context("it has no record")?;
+                let store = directory.open()?;
                 let (_, state) = store.load()?.context("the store is empty")?;
                 Given::store(&format!("store-{}", machine.name), record, (store, state), None)
             };

@@ -62,7 +62,8 @@ impl Recovery {
     /// Returns a short time after the nodes have formed a new cluster, in most cases only if the archiver has read its
     /// source.
     async fn await_recovery(&mut self) {
-        let (is_first, fills) = (self.rng.random_bool(0.3), &self.surroundings.fills);
+        let is_first = self.rng.random_bool(0.3);
+        let fills = &self.surroundings.fills;
         let is_due = async || {
             ensure!((fills.is_under_way() || is_first) && self.world.leader(0).is_some() && self.has_majority().await);
             Ok(())

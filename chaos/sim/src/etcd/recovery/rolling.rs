@@ -45,7 +45,8 @@ impl Recovery {
 
     /// Returns the node's id.
     async fn wait_ready(&self, slot: usize) -> anyhow::Result<NodeId> {
-        let (admin, address) = (self.client(OPERATOR).admin(), self.slots[slot].address.address());
+        let admin = self.client(OPERATOR).admin();
+        let address = self.slots[slot].address.address();
         let is_ready = async || {
             let status = admin.status(&address).await?;
             ensure!(status.ready, "{:?}", status.troubles);

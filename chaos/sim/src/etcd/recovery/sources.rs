@@ -131,8 +131,10 @@ impl Recovery {
         sleep(Duration::from_millis(1)).await;
         self.log(format_args!("restores from {source} as {kind:?}, killed: {kill:?}"));
         self.ledger.restore_begins();
-        let (trace, (cluster, dialer)) = (&self.world.trace, connect(&self.world, OPERATOR, self.addresses()));
-        let (start, has_read) = (Cell::new(None), Cell::new(false));
+        let trace = &self.world.trace;
+        let (cluster, dialer) = connect(&self.world, OPERATOR, self.addresses());
+        let start = Cell::new(None);
+        let has_read = Cell::new(false);
         let print = |line: String| {
             trace.event(format_args!("the command prints: {line}"));
             if self.world.bug != Some(PlantedBug::LossUnreported) {
@@ -164,7 +166,8 @@ impl Recovery {
 
     /// Says before each step of a command whether the command is killed.
     pub(super) fn killer(&self, kill: Kill, has_read: impl Fn() -> bool) -> impl FnMut() -> bool {
-        let (closed, mut steps) = (self.closed_journals(), 0);
+        let closed = self.closed_journals();
+        let mut steps = 0;
         move || {
             let (counts, limit) = match kill {
                 Kill::Never => return false,
@@ -191,17 +194,19 @@ impl Recovery {
                 read_adapter((&address, dialer.clone()), file, &env, print).await?
             }
             Source::Snapshot(number) => {
-                let (mut reader, store) =
-                    (Reader::new(Cursor::new(&self.snapshots[*number]))?, Store::memory(Arc::default()));
+                let mut reader = Reader::new(Cursor::new(&self.snapshots[*number]))?;
+                let store = Store::memory(Arc::default());
                 Content::read(&mut reader, None::<Tail<Empty>>, store, &mut |_, _| ()).await?
             }
             Source::Directory(directory) => {
-                let (record, store) = (directory.record()?.context("it has no record")?, directory.open()?);
+                let record = directory.record()?.context("it has no record")?;
+                let store = directory.open()?;
                 let (_, state) = store.load()?.context("the store is empty")?;
                 read_store((record.identity, store, state), None, print)?
             }
             Source::Archive(timeline, moment) => {
-                let (archive, timeline) = (&self.surroundings.archive, timeline.map(|it| it.to_string()));
+                let archive = &self.surroundings.archive;
+                let timeline = timeline.map(|it| it.to_string());
                 Past::of_archive(archive, timeline.as_deref(), Some(name().as_str()), *moment)
                     .await?
                     .replay(&env)
@@ -226,7 +231,8 @@ impl Recovery {
 fn keys_of(content: &Content) -> anyhow::Result<BTreeMap<Bytes, i64>> {
     let mut file = Vec::new();
     content.write_file(&mut file, &mut |_, _| ())?;
-    let (mut reader, mut keys) = (Reader::new(Cursor::new(file))?, BTreeMap::new());
+    let mut reader = Reader::new(Cursor::new(file))?;
+    let mut keys = BTreeMap::new();
     loop {
         let rows = reader.rows()?;
         if rows.is_empty() {

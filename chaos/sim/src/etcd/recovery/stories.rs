@@ -254,7 +254,8 @@ impl Recovery {
         }
         let times = self.members.times_of("admit");
         for (pair, doublings) in times.windows(2).zip(0..) {
-            let (gap, backoff) = (Duration::from_millis(pair[1] - pair[0]), WINDOW * (1 << doublings));
+            let gap = Duration::from_millis(pair[1] - pair[0]);
+            let backoff = WINDOW * (1 << doublings);
             ensure!(gap >= backoff.mul_f64(0.9), "admissions follow each other without a backoff: {times:?}");
         }
         Ok(())

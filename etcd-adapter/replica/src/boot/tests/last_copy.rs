@@ -168,11 +168,14 @@ async fn a_kept_store_gives_room_only_if_the_closed_journal_holds_it() {
 #[tokio::test]
 async fn a_damaged_store_is_kept_if_clients_saw_more_than_the_journal_has() {
     let memory = journal("a", 3).await;
-    let (directory, description) = (filled(&memory).await, &memory.describe().await.unwrap());
-    let (journal, progress): (Arc<dyn ReadJournal>, _) = (Arc::new(memory), &Progress::default());
+    let directory = filled(&memory).await;
+    let description = &memory.describe().await.unwrap();
+    let journal: Arc<dyn ReadJournal> = Arc::new(memory);
+    let progress = &Progress::default();
     for (served, is_rebuilt) in [(Position(5), false), (Position(4), true)] {
         *directory.trouble.lock() = Some(StoreError::Damaged("a bit".into()));
-        let (data_directory, drive) = (directory.clone(), Drive::Tasks);
+        let data_directory = directory.clone();
+        let drive = Drive::Tasks;
         let sources =
             Sources { journal: &journal, description, data_directory, drive, progress, served, store_space: None };
         assert_eq!(sources.begin().await.is_ok(), is_rebuilt);

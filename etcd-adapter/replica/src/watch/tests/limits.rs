@@ -55,7 +55,8 @@ fn watchers_that_only_cost_work_fall_behind_too() {
     let mut world = World::new(Pool::new(usize::MAX));
     (0..500).for_each(|number| world.put(&format!("a/{number:03}"), Bytes::new()));
     let mut session = Session::open(&world.hub);
-    let (all, later) = (WatchOptions::plain(keys("a/", "a0")), world.view.revision() + 3);
+    let all = WatchOptions::plain(keys("a/", "a0"));
+    let later = world.view.revision() + 3;
     for _ in 0..200 {
         session.create(0, WatchOptions { no_delete: true, ..all.clone() });
         session.create(0, WatchOptions { from: later, ..all.clone() });
@@ -73,7 +74,8 @@ fn watchers_that_only_cost_work_fall_behind_too() {
 fn a_tenants_streams_share_one_limit_for_events() {
     const BYTES: usize = 100 << 10;
     // This budget has no space for a ring, so it counts only the events that streams hold.
-    let (memory, tenant) = (Pool::new(0), Pool::new(5 * BYTES));
+    let memory = Pool::new(0);
+    let tenant = Pool::new(5 * BYTES);
     let mut world = World::new(memory.clone());
     let sessions = [(); 30].map(|()| Session::open(&world.hub));
     let sessions = (0..).zip(sessions).map(|(number, mut session)| {
@@ -98,7 +100,8 @@ fn a_tenants_streams_share_one_limit_for_events() {
 #[test]
 fn a_tenants_limit_holds_within_one_round_of_the_catch_up_reader() {
     const BYTES: usize = 100 << 10;
-    let (mut world, tenant) = (World::new(Pool::new(64 << 20)), Pool::new(5 * BYTES));
+    let mut world = World::new(Pool::new(64 << 20));
+    let tenant = Pool::new(5 * BYTES);
     world.put("a", vec![0; BYTES].into());
     let from = world.view.revision();
     let mut sessions = [(); 30].map(|()| Session::open(&world.hub));

@@ -235,7 +235,9 @@ service! {
             let mut perm: Vec<_> = self.read(&client, permissions).await?;
             if name == ROOT {
                 let (key, range_end) = EVERYTHING;
-                let (access, key, range_end) = (Access::ReadWrite, key.into(), range_end.into());
+                let access = Access::ReadWrite;
+                let key = key.into();
+                let range_end = range_end.into();
                 perm = vec![convert::permission(&Permission { access, key, range_end })];
             }
             Ok(Response::new(AuthRoleGetResponse { header: self.header(), perm }))

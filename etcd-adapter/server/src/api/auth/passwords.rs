@@ -35,7 +35,8 @@ impl Passwords {
     pub fn new(cost: u32, drive: Drive, random: Random) -> Passwords {
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
         let at_once = (processors / 2).max(1);
-        let (addresses, users) = (PerClient::new(at_once), PerClient::new(at_once));
+        let addresses = PerClient::new(at_once);
+        let users = PerClient::new(at_once);
         Passwords { cost, drive, random, permits: Arc::new(Semaphore::new(at_once)), addresses, users }
     }
 

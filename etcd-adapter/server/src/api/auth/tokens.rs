@@ -67,7 +67,8 @@ impl Tokens {
         };
         let letter = |_| char::from(LETTERS[self.random.below(LETTERS.len() as u64) as usize]);
         let letters: String = (0..LENGTH).map(letter).collect();
-        let (token, until) = (digest_of(&letters), until(now, ttl));
+        let token = digest_of(&letters);
+        let until = until(now, ttl);
         let login = AuthCommand::Login { user: user.to_owned(), revision, token, now, until };
         let reply = shared.submit(Command::Auth(login), None).await?;
         if reply.result == Err(Refusal::Auth(AuthRefusal::OldRevision)) {
@@ -115,7 +116,8 @@ impl Tokens {
     /// Returns false if this renewal was already proposed within the last [`RENEW_AGAIN`]. Otherwise records the
     /// renewal as proposed and returns true.
     fn is_first(&self, renewal: (u128, u64)) -> bool {
-        let (mut renewing, now) = (self.renewing.lock(), Instant::now());
+        let mut renewing = self.renewing.lock();
+        let now = Instant::now();
         renewing.retain(|_, proposed| now - *proposed < RENEW_AGAIN);
         let is_first = !renewing.contains_key(&renewal);
         if is_first {

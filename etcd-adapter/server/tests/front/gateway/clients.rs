@@ -33,7 +33,8 @@ async fn gw_8_patroni_finds_the_cluster_takes_the_lead_and_watches() {
     assert!(members["members"][0]["clientURLs"][0].as_str().unwrap().starts_with("http://"));
 
     let lease = ask(&mut client, "/v3/lease/grant", json!({"TTL": 30})).await["ID"].as_str().unwrap().to_owned();
-    let (prefix, end) = (encoded("/service/batman/"), encoded("/service/batman0"));
+    let prefix = encoded("/service/batman/");
+    let end = encoded("/service/batman0");
     let leader = encoded("/service/batman/leader");
     let everything = json!({"key": prefix, "range_end": end, "serializable": true});
     let list = ask(&mut client, "/v3/kv/range", everything.clone()).await;

@@ -148,8 +148,12 @@ pub(crate) fn put_status_report(out: &mut Vec<u8>, status_report: &StatusReport)
 }
 
 pub(crate) fn status_report(reader: &mut FieldReader) -> Result<StatusReport, Malformed> {
-    let (applied, hash, revision) = (Position(reader.uint()?), reader.u128()?, reader.int()?);
-    let (time_ms, flushed, level) = (reader.uint()?, Position(reader.uint()?), reader.u32()?);
+    let applied = Position(reader.uint()?);
+    let hash = reader.u128()?;
+    let revision = reader.int()?;
+    let time_ms = reader.uint()?;
+    let flushed = Position(reader.uint()?);
+    let level = reader.u32()?;
     let flags @ 0..4 = reader.byte()? else { return Err(Malformed::Unknown("flag")) };
     Ok(StatusReport {
         applied,

@@ -80,7 +80,9 @@ pub struct Auth {
 
 impl Default for Auth {
     fn default() -> Auth {
-        let (users, roles, tokens) = (BTreeMap::new(), BTreeMap::new(), Tokens::default());
+        let users = BTreeMap::new();
+        let roles = BTreeMap::new();
+        let tokens = Tokens::default();
         Auth { enabled: false, revision: 1, users, roles, tokens, sum: 0 }
     }
 }

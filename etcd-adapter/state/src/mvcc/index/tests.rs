@@ -100,7 +100,8 @@ fn forgetting_gives_the_same_result_for_any_step_size() {
         }
         index
     };
-    let (mut large, mut small) = (build(), build());
+    let mut large = build();
+    let mut small = build();
     large.forget(150, usize::MAX);
     let mut rounds = 0;
     while small.forget(150, 1) == 1 {

@@ -101,7 +101,8 @@ impl Pages {
 
     /// Syncs: all written data reaches the device.
     pub(super) fn sync(&mut self) {
-        let (device, cache) = (&mut self.device, &mut self.cache);
+        let device = &mut self.device;
+        let cache = &mut self.cache;
         for (page, cached) in cache.iter_mut().filter(|(_, it)| it.dirty != 0) {
             // The kernel writes whole pages, so this also writes the page's sectors that an earlier failed sync
             // dropped.
@@ -114,7 +115,8 @@ impl Pages {
     /// Fails a sync as ext4 does: some of the sectors reach the device, and all are clean afterwards, so that the next
     /// sync has nothing to write and succeeds.
     pub(super) fn fail_sync(&mut self, rng: &mut dyn RngCore) {
-        let (device, cache) = (&mut self.device, &mut self.cache);
+        let device = &mut self.device;
+        let cache = &mut self.cache;
         for (page, cached) in cache.iter_mut() {
             for sector in 0..SECTORS {
                 if cached.dirty & bit(sector) == 0 {
@@ -168,7 +170,8 @@ impl Pages {
         if offset >= self.len {
             return false;
         }
-        let (page, within) = ((offset / PAGE) as usize, (offset % PAGE) as usize);
+        let page = (offset / PAGE) as usize;
+        let within = (offset % PAGE) as usize;
         if let Some(cached) = self.cache.get_mut(&page) {
             own(&mut cached.block)[within] ^= mask;
         }
@@ -223,7 +226,8 @@ impl Cached {
         for sector in within.start / SECTOR..within.end.div_ceil(SECTOR) {
             let start = within.start.max(sector * SECTOR) - sector * SECTOR;
             let end = within.end.min((sector + 1) * SECTOR) - sector * SECTOR;
-            let (mut low, mut high) = (start as u16, end as u16);
+            let mut low = start as u16;
+            let mut high = end as u16;
             if self.dirty & bit(sector) != 0 {
                 self.older.push((sector, sector_of(&self.block, sector)));
                 low = low.min(self.touched[sector].0);
@@ -257,7 +261,8 @@ impl Cached {
             return None;
         }
         let mut torn = *old;
-        let (low, high) = (usize::from(self.touched[sector].0), usize::from(self.touched[sector].1));
+        let low = usize::from(self.touched[sector].0);
+        let high = usize::from(self.touched[sector].1);
         let cut = rng.random_range(low..=high);
         match rng.random_range(0..4) {
             0 => torn[low..cut].copy_from_slice(&new[low..cut]),
@@ -348,7 +353,10 @@ mod tests {
 
     #[test]
     fn unsynced_sectors_are_kept_lost_and_torn_each_on_its_own() {
-        let (mut kept, mut lost, mut torn, mut mixed) = (0, 0, 0, 0);
+        let mut kept = 0;
+        let mut lost = 0;
+        let mut torn = 0;
+        let mut mixed = 0;
         for seed in 0..300 {
             let mut rng = SmallRng::seed_from_u64(seed);
             let mut pages = synced(&[1; 4096]);

@@ -169,7 +169,8 @@ fn an_unlinked_file_comes_back_if_its_directory_was_not_synced() {
 fn fork_copies_all_data_and_durable_only_synced_data() {
     let (disk, _fs, file) = disk_with(b"one");
     write(&*file, b"two", 0).unwrap();
-    let (fork, durable) = (disk.fork(), disk.durable());
+    let fork = disk.fork();
+    let durable = disk.durable();
     write(&*file, b"333", 0).unwrap();
     assert_eq!(content(&disk, "file").unwrap(), b"333");
     assert_eq!(content(&fork, "file").unwrap(), b"two");

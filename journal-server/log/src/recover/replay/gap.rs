@@ -175,7 +175,8 @@ impl Replay {
         });
         // The next Entries frame must be added to the index, because a reader cannot scan across the gap.
         tail.place_due = true;
-        let (last, chain) = (self.registers.outline.last(), self.registers.chain);
+        let last = self.registers.outline.last();
+        let chain = self.registers.chain;
         if after.last == last && after.chain == chain {
             self.note_unreadable_range(gap.segment, gap.offset, tail.offset);
             return Ok(());
@@ -244,7 +245,8 @@ impl Replay {
             self.ends_unread = true;
             return;
         };
-        let (first, last) = (header.first(), header.last_position());
+        let first = header.first();
+        let last = header.last_position();
         let hole = Hole {
             first: first.position,
             last,

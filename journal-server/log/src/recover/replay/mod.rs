@@ -207,7 +207,10 @@ impl Replay {
         if let Some(mark) = outline.purged() {
             for Hole { segment, offset, first, last, .. } in self.open_holes.iter().map(|open_hole| &open_hole.hole) {
                 if *last <= mark.position {
-                    let (segment, offset, first, last) = (*segment, *offset, *first, *last);
+                    let segment = *segment;
+                    let offset = *offset;
+                    let first = *first;
+                    let last = *last;
                     self.findings.push(Finding::Trimmed { segment, offset, first, last });
                 }
             }
